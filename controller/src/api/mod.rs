@@ -50,7 +50,7 @@ type Guarded<S> = InterceptedService<S, RequireRole>;
 
 /// The public services and `Peers`. They check no permissions, so they must be behind [`crate::guard::GuardLayer`].
 pub fn admin_routes(controller: &Arc<Controller>) -> Routes {
-    let api = handler::AdminApi::new(Arc::clone(controller));
+    let api = handler::AdminApi { controller: Arc::clone(controller) };
     let routes = Routes::new(AdminServer::new(api.clone()))
         .add_service(AvailabilityServer::new(api.clone()))
         .add_service(BackupRecoveryServer::new(api.clone()))

@@ -6,7 +6,8 @@ use std::ops::ControlFlow;
 
 use bellwether_proto::v1;
 use bellwether_types::audit::{Entry, OUTCOMES, UNKNOWN};
-use tonic::Status;
+
+use crate::base::error::Error;
 
 const PAGE_SIZE_DEFAULT: usize = 100;
 const PAGE_SIZE_MAX: usize = 1000;
@@ -34,26 +35,24 @@ pub struct Page {
 }
 
 impl Page {
-    pub fn new(filter: v1::ListAuditRequest, head_seq: u64) -> Result<Self, Status> {
+    pub fn new(filter: v1::ListAuditRequest, head_seq: u64) -> Result<Self, Error> {
         let size = match filter.page_size as usize {
             0 => PAGE_SIZE_DEFAULT,
             size @ 1..=PAGE_SIZE_MAX => size,
             _ => {
-                return Err(Status::invalid_argument(format!(
-                    "page_size is at most {PAGE_SIZE_MAX}"
-                )));
+                return Err(Error::invalid(format!("page_size is at most {PAGE_SIZE_MAX}")));
             }
         };
         if !filter.outcome.is_empty() && !OUTCOMES.contains(&filter.outcome.as_str()) {
             let all = OUTCOMES.join(", ");
-            return Err(Status::invalid_argument(format!("outcome must be one of {all}")));
+            return Err(Error::invalid(format!("outcome must be one of {all}")));
         }
         let position = match filter.page_token.as_str() {
             "" => Some((head_seq, head_seq)),
             token => parse_token(token).filter(|(next, from)| next <= from && *from <= head_seq),
         };
         let (next, from) = position.ok_or_else(|| {
-            Status::invalid_argument("page_token is not valid; use that of the previous reply")
+            Error::invalid("page_token is not valid; use that of the previous reply")
         })?;
         let (outcomes, entries) = Default::default();
         Ok(Self { filter, size, next, from, outcomes, entries, bytes: 0, examined: 0 })

@@ -3,20 +3,19 @@
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bellwether_core::access::audit::{AuditChange, KeyChange};
 use bellwether_core::command::Change;
 use bellwether_core::{Outcome, version};
-use bellwether_member::not_started;
 use bellwether_types::audit::Entry;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{sleep, timeout};
-use tonic::Status;
 
 use super::refusals::Refusals;
 use crate::base::controller::Controller;
+use crate::base::error::{Error, not_started};
 
 /// How long an entry that nobody waits for may stay in the queue.
 const LINGER: Duration = Duration::from_millis(250);
@@ -55,10 +54,10 @@ struct Item {
 
 impl Recorder {
     fn queue(&self) -> MutexGuard<'_, Queue> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+        self.queue.lock()
     }
 
-    async fn push_and_wait(&self, item: Item) -> Result<u64, Status> {
+    async fn push_and_wait(&self, item: Item) -> Result<u64, Error> {
         let (waiter, committed) = oneshot::channel();
         self.queue().push(Item { waiter: Some(waiter), ..item });
         self.urgent.notify_one();
@@ -114,13 +113,13 @@ pub fn is_kept(controller: &Controller) -> bool {
     controller.state().version >= version::ACCESS
 }
 
-/// Commits an audit entry, and returns its sequence number. If that fails, the returned status tells the API client
+/// Commits an audit entry, and returns its sequence number. If that fails, the returned error tells the API client
 /// that the audited request was not started.
 pub async fn commit(
     controller: &Controller,
     entry: Entry,
     key: Option<KeyChange>,
-) -> Result<u64, Status> {
+) -> Result<u64, Error> {
     controller
         .part::<Recorder>()
         .push_and_wait(Item { entry: Some(entry), key, waiter: None })
@@ -150,7 +149,7 @@ pub fn refusal(controller: &Controller, entry: Entry) -> bool {
 
 /// Commits the queued entries. With `with_counts`, it also commits entries for the refusals that have only been counted
 /// so far.
-pub async fn flush(controller: &Controller, with_counts: bool) -> Result<(), Status> {
+pub async fn flush(controller: &Controller, with_counts: bool) -> Result<(), Error> {
     if with_counts {
         let mut queue = controller.part::<Recorder>().queue();
         let counted = queue.refusals.take_counted();

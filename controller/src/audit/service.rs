@@ -8,13 +8,14 @@ use bellwether_proto::v1;
 use bellwether_proto::v1::audit_server::{Audit, AuditServer};
 use bellwether_types::audit::Entry;
 use futures::{StreamExt, TryStreamExt, stream};
-use tonic::Status;
 use tonic::service::Routes;
 
 use super::archive::Archive;
 use super::page::Page;
 use crate::base::commit::require_access;
 use crate::base::controller::Controller;
+use crate::base::error::Error;
+use crate::base::rpc::Replies;
 use crate::base::rpc::{BoxStream, serve};
 
 pub fn add_routes(routes: Routes, controller: &Arc<Controller>) -> Routes {
@@ -27,26 +28,23 @@ struct AuditApi {
 
 serve! {
     impl Audit for AuditApi {
-        type ExportAuditStream = BoxStream<v1::AuditEntry>;
+        type ExportAuditStream = Replies<v1::AuditEntry>;
 
         fn list_audit(v1::ListAuditRequest) -> v1::ListAuditReply;
-        fn export_audit(v1::ExportAuditRequest) -> BoxStream<v1::AuditEntry>;
+        fn export_audit(v1::ExportAuditRequest) -> Replies<v1::AuditEntry>;
     }
 }
 
 impl AuditApi {
     /// Commits the queued entries, and returns the replicated log and the archive. Together they hold every entry from
     /// before this call.
-    async fn log(&self) -> Result<(Log, Archive), Status> {
+    async fn log(&self) -> Result<(Log, Archive), Error> {
         require_access(&self.controller)?;
         super::flush(&self.controller, true).await?;
         Ok((self.controller.state().audit.log.clone(), Archive::new(&self.controller.data_dir)))
     }
 
-    async fn list_audit(
-        &self,
-        request: v1::ListAuditRequest,
-    ) -> Result<v1::ListAuditReply, Status> {
+    async fn list_audit(&self, request: v1::ListAuditRequest) -> Result<v1::ListAuditReply, Error> {
         let (log, archive) = self.log().await?;
         let (head_seq, head_hash) = log.head();
         let page = Page::new(request, head_seq)?;
@@ -58,14 +56,14 @@ impl AuditApi {
     async fn export_audit(
         &self,
         v1::ExportAuditRequest { after }: v1::ExportAuditRequest,
-    ) -> Result<BoxStream<v1::AuditEntry>, Status> {
+    ) -> Result<BoxStream<v1::AuditEntry>, Error> {
         let (log, archive) = self.log().await?;
         let parts = stream::try_unfold(after, move |after| {
             let (log, archive) = (log.clone(), archive.clone());
             async move {
                 let part = read(move || part_after(after, &log, &archive)).await?;
                 let last = part.last().map(|entry| entry.seq);
-                Ok::<_, Status>(last.map(|last| (stream::iter(part).map(Ok::<_, Status>), last)))
+                Ok::<_, Error>(last.map(|last| (stream::iter(part).map(Ok::<_, Error>), last)))
             }
         });
         Ok(Box::pin(parts.try_flatten().map_ok(v1::AuditEntry::from)))
@@ -74,9 +72,9 @@ impl AuditApi {
 
 async fn read<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
-) -> Result<T, Status> {
+) -> Result<T, Error> {
     let done = tokio::task::spawn_blocking(work).await.map_err(io::Error::other).and_then(|it| it);
-    done.map_err(|error| Status::internal(format!("cannot read the audit files: {error}")))
+    done.map_err(|error| Error::internal(format!("cannot read the audit files: {error}")))
 }
 
 fn fill(mut page: Page, log: &Log, archive: &Archive) -> io::Result<Page> {

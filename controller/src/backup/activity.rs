@@ -2,9 +2,10 @@
 //! Each entry lasts as long as the handle that was returned for it.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use bellwether_types::VmId;
+use parking_lot::Mutex;
 
 use super::health::Probes;
 use crate::tasks::{Progress, Report};
@@ -29,26 +30,22 @@ pub struct Activity {
 }
 
 impl Activity {
-    fn lock(&self) -> MutexGuard<'_, Entries> {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Registers the job that supplies the disk blocks of an instant restore, and returns the handle for its progress
     /// reports.
     pub fn begin_feed(&self, vm: VmId) -> Arc<Progress> {
-        let (mut entries, progress) = (self.lock(), Arc::<Progress>::default());
+        let (mut entries, progress) = (self.entries.lock(), Arc::<Progress>::default());
         entries.feeds.retain(|_, feed| feed.strong_count() > 0);
         entries.feeds.insert(vm, Arc::downgrade(&progress));
         progress
     }
 
     pub fn feed_of(&self, vm: VmId) -> Option<Report> {
-        Some(self.lock().feeds.get(&vm)?.upgrade()?.latest())
+        Some(self.entries.lock().feeds.get(&vm)?.upgrade()?.latest())
     }
 
     pub fn pin(&self, repository: &str, backup: &str) -> Arc<Pinned> {
         let pin = Arc::new(Pinned { repository: repository.into(), backup: backup.into() });
-        let mut entries = self.lock();
+        let mut entries = self.entries.lock();
         entries.pins.retain(|pin| pin.strong_count() > 0);
         entries.pins.push(Arc::downgrade(&pin));
         pin
@@ -56,7 +53,7 @@ impl Activity {
 
     /// The IDs of a repository's backups that are being read, and so must not be deleted.
     pub fn pinned(&self, repository: &str) -> Vec<String> {
-        let entries = self.lock();
+        let entries = self.entries.lock();
         let pins = entries.pins.iter().filter_map(Weak::upgrade);
         pins.filter(|pin| pin.repository == repository).map(|pin| pin.backup.clone()).collect()
     }
@@ -64,7 +61,7 @@ impl Activity {
     /// Returns the mutex that serialises prunes and deletions in this repository. Other work that takes turns passes a
     /// text with a space, which no repository's name has.
     pub fn turn(&self, repository: &str) -> Arc<tokio::sync::Mutex<()>> {
-        let mut entries = self.lock();
+        let mut entries = self.entries.lock();
         entries.turns.retain(|_, turn| Arc::strong_count(turn) > 1);
         Arc::clone(entries.turns.entry(repository.into()).or_default())
     }

@@ -9,12 +9,12 @@ use bellwether_core::State;
 use bellwether_proto::v1;
 use bellwether_types::VmId;
 use bellwether_types::text::excerpt;
-use tonic::Status;
 
 use super::mover::Access;
 use super::repository;
 use crate::base::clock::is_in_future;
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 
 /// How a requested name or ID matches the VM of a backup. Later variants are preferred to earlier ones.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -81,7 +81,7 @@ pub async fn resolve(
     access: &Access,
     vm: &str,
     at_ms: u64,
-) -> Result<(String, Option<String>), Status> {
+) -> Result<(String, Option<String>), Error> {
     if vm.is_empty() {
         return Ok(Default::default());
     }
@@ -120,7 +120,7 @@ pub async fn check_named(
     access: &Access,
     vm: &str,
     backup: &v1::Backup,
-) -> Result<(), Status> {
+) -> Result<(), Error> {
     if vm.is_empty() || backup.vm == vm || matches(&controller.state(), vm, backup).is_some() {
         return Ok(());
     }
@@ -138,9 +138,9 @@ pub async fn check_named(
     Err(lacks(access, &format!("{} of VM {}", backup.id, excerpt(vm))))
 }
 
-fn lacks(access: &Access, which: &str) -> Status {
+fn lacks(access: &Access, which: &str) -> Error {
     let name = &access.name;
-    Status::not_found(format!(
+    Error::not_found(format!(
         "repository {name} has no backup {which}; `bell backup list` shows them"
     ))
 }

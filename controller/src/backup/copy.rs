@@ -9,16 +9,19 @@ use bellwether_core::tasks::work::Target;
 use bellwether_proto::v1;
 use bellwether_types::VmId;
 use prost::Message;
-use tonic::Status;
 
 use super::damage::Unrecorded;
 use super::mover::{Access, Job, Mover, Output};
 use super::service::{Reports, with_names};
 use super::{Activity, change, damage, record, repository, require_recovery};
-use crate::scope::handler::AdminApi;
+use crate::backup::service::repositories::resolve_once;
+use crate::base::controller::Controller;
+use crate::base::error::Error;
+use crate::scope::Requester;
+use crate::tasks::job::run_task;
 use crate::tasks::{self, Begin, Task, job};
 
-pub const COPY: tasks::Job = job!(CopyBackups, AdminApi::copy_missing);
+pub const COPY: tasks::Job = job!(CopyBackups, copy_missing);
 
 pub struct Route {
     pub from: Access,
@@ -38,7 +41,7 @@ impl Route {
         &self,
         selection: v1::PruneJob,
         task: &Task,
-    ) -> Result<v1::BackupProgress, Status> {
+    ) -> Result<v1::BackupProgress, Error> {
         let (controller, name, mut vms) = (&task.controller, &self.to.name, BTreeSet::new());
         let write = damage::begin_write(controller, &self.to);
         let copy = async {
@@ -98,31 +101,31 @@ fn newly_covered(state: &State, copy: &v1::Backup) -> Option<VmId> {
         .then_some(vm.id)
 }
 
-impl AdminApi {
-    pub async fn copy_backups(&self, request: v1::CopyBackupsRequest) -> Result<Reports, Status> {
-        require_recovery(&self.controller)?;
-        if request.from.is_empty() || request.to.is_empty() || request.from == request.to {
-            return Err(Status::invalid_argument(
-                "give two different repositories; see `bell backup repo list`",
-            ));
-        }
-        self.run_task(&COPY, &request).await
+pub async fn copy_backups(
+    controller: &Arc<Controller>,
+    requester: &Requester,
+    request: v1::CopyBackupsRequest,
+) -> Result<Reports, Error> {
+    require_recovery(controller)?;
+    if request.from.is_empty() || request.to.is_empty() || request.from == request.to {
+        return Err(Error::invalid("give two different repositories; see `bell backup repo list`"));
     }
+    run_task(controller, requester, &COPY, &request).await
+}
 
-    async fn copy_missing(
-        &self,
-        mut request: v1::CopyBackupsRequest,
-        task: &Arc<Task>,
-    ) -> Result<v1::BackupProgress, Status> {
-        let (from, to) =
-            (Access::of_task(task, &request.from)?, Access::of_task(task, &request.to)?);
-        task.progress.step("opening the repository");
-        let note = self.resolve_once(&from, &mut request.vm, task).await?;
-        let route = Route { from, to, bytes_per_s: request.bytes_per_s };
-        task.begin(route.begin(request.encode_to_vec())).await?;
-        let mut result =
-            route.copy(v1::PruneJob { vm: request.vm, ..Default::default() }, task).await?;
-        result.notes.extend(note);
-        Ok(with_names(&self.controller, result))
-    }
+async fn copy_missing(
+    controller: &Controller,
+    _: &Requester,
+    mut request: v1::CopyBackupsRequest,
+    task: &Arc<Task>,
+) -> Result<v1::BackupProgress, Error> {
+    let (from, to) = (Access::of_task(task, &request.from)?, Access::of_task(task, &request.to)?);
+    task.progress.step("opening the repository");
+    let note = resolve_once(controller, &from, &mut request.vm, task).await?;
+    let route = Route { from, to, bytes_per_s: request.bytes_per_s };
+    task.begin(route.begin(request.encode_to_vec())).await?;
+    let mut result =
+        route.copy(v1::PruneJob { vm: request.vm, ..Default::default() }, task).await?;
+    result.notes.extend(note);
+    Ok(with_names(controller, result))
 }

@@ -10,7 +10,6 @@
 //! which the next prune frees.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use bellwether_core::backup::BackupChange;
@@ -23,9 +22,9 @@ use bellwether_proto::v1::BackupStage;
 use bellwether_types::backoff::Backoff;
 use bellwether_types::{TaskId, VmId};
 use futures::future::{join_all, try_join_all};
+use parking_lot::Mutex;
 use tokio::sync::Barrier;
 use tokio::time::{Instant, sleep};
-use tonic::{Code, Status};
 use uuid::Uuid;
 
 use super::mover::{self, Access, Input, Job, Mover, Output};
@@ -34,6 +33,7 @@ use crate::base::agents;
 use crate::base::clock::wall_ms;
 use crate::base::commit::refusal;
 use crate::base::controller::Controller;
+use crate::base::error::{Error, ErrorKind};
 use crate::tasks::Progress;
 use crate::tasks::{self, Begin, Task};
 
@@ -83,7 +83,7 @@ impl Plan {
 }
 
 /// Takes the backups, and records the result with each VM.
-pub async fn run(task: &Task, plan: &Plan) -> Result<v1::BackupProgress, Status> {
+pub async fn run(task: &Task, plan: &Plan) -> Result<v1::BackupProgress, Error> {
     let controller = &task.controller;
     let result = match task.recall(TAKEN_STEP) {
         Some(taken) => Ok(taken),
@@ -119,7 +119,7 @@ async fn with_retries(
     controller: &Controller,
     plan: &Plan,
     task: &Task,
-) -> Result<v1::BackupProgress, Status> {
+) -> Result<v1::BackupProgress, Error> {
     let (mut retries, mut delay) = (0, Duration::ZERO);
     loop {
         let group = match plan.vms.len() {
@@ -157,7 +157,7 @@ async fn with_retries(
             Err(status) => Err(status),
         };
         match result {
-            Err(status) if status.code() == Code::Aborted && retries < RETRIES_MAX => {
+            Err(status) if status.kind() == ErrorKind::Aborted && retries < RETRIES_MAX => {
                 tracing::warn!(error = status.message(), "a backup was interrupted; retrying");
                 task.progress.step(format!("retrying after: {}", status.message()));
                 (delay, retries) = (RETRY.after(retries), retries + 1);
@@ -173,7 +173,7 @@ async fn upload(
     plan: &Plan,
     group: &str,
     task: &Task,
-) -> Result<Vec<Part>, Status> {
+) -> Result<Vec<Part>, Error> {
     let (vms, progress) = (await_settled(controller, &plan.vms, task).await?, &task.progress);
     let names = Vec::from_iter(vms.iter().map(|vm| vm.spec.name.as_str())).join(", ");
     let step = format!("backing up {names}");
@@ -219,7 +219,7 @@ async fn commit(
     access: &Access,
     mut parts: Vec<Part>,
     group: &str,
-) -> Result<v1::BackupProgress, Status> {
+) -> Result<v1::BackupProgress, Error> {
     let results = join_all(parts.iter_mut().map(Part::commit));
     let results = results.await;
     drop(parts);
@@ -227,8 +227,8 @@ async fn commit(
     for result in results {
         let done = match result {
             Ok(done) => done,
-            Err(status) if group.is_empty() => return Err(status),
-            Err(status) => return Err(discard(controller, access, group, status).await),
+            Err(error) if group.is_empty() => return Err(error),
+            Err(error) => return Err(discard(controller, access, group, error).await),
         };
         (all.bytes, all.total_bytes) = (all.bytes + done.bytes, all.total_bytes + done.total_bytes);
         all.backups.extend(done.backups);
@@ -239,7 +239,7 @@ async fn commit(
 }
 
 /// Deletes the backups of a group whose commit has failed for this `cause`, and returns the error to report.
-async fn discard(controller: &Controller, access: &Access, group: &str, cause: Status) -> Status {
+async fn discard(controller: &Controller, access: &Access, group: &str, cause: Error) -> Error {
     let deleted = async {
         // A mover that was lost may have written its manifest, so only the repository knows which backups exist.
         let mut ids = Vec::new();
@@ -249,14 +249,14 @@ async fn discard(controller: &Controller, access: &Access, group: &str, cause: S
             let job = v1::PruneJob { delete_id, ..Default::default() };
             repository::prune(controller, access, job, &Progress::default()).await?;
         }
-        Ok::<(), Status>(())
+        Ok::<(), Error>(())
     };
     match deleted.await {
         Ok(()) => cause,
-        Err(status) => Status::failed_precondition(format!(
+        Err(error) => Error::refused(format!(
             "{}; the backups of the incomplete group {group} could not be deleted either: {}",
             cause.message(),
-            status.message()
+            error.message()
         )),
     }
 }
@@ -266,12 +266,12 @@ async fn await_settled(
     controller: &Controller,
     ids: &[VmId],
     task: &Task,
-) -> Result<Vec<Vm>, Status> {
+) -> Result<Vec<Vm>, Error> {
     let since = Instant::now();
     loop {
         let (why, wait_max) = {
             let state = controller.state();
-            let deleted = || Status::not_found("a VM of the backup was deleted");
+            let deleted = || Error::not_found("a VM of the backup was deleted");
             let vms = ids.iter().map(|id| state.vms.get(id).ok_or_else(deleted));
             let vms = vms.collect::<Result<Vec<_>, _>>()?;
             ids.iter().try_for_each(|id| state.check_owned(*id, "back up")).map_err(refusal)?;
@@ -283,7 +283,7 @@ async fn await_settled(
             }
         };
         if since.elapsed() > wait_max {
-            return Err(Status::failed_precondition(format!(
+            return Err(Error::refused(format!(
                 "{why}; the backup gave up after waiting for {} s",
                 wait_max.as_secs()
             )));
@@ -294,7 +294,7 @@ async fn await_settled(
 }
 
 /// Refuses a VM that is being restored or reverted, because its disks are inconsistent.
-pub fn check_whole(vm: &Vm) -> Result<(), Status> {
+pub fn check_whole(vm: &Vm) -> Result<(), Error> {
     vm.check_not_restoring("back up").and_then(|()| vm.check_not_reverting()).map_err(refusal)
 }
 
@@ -326,7 +326,7 @@ impl Part {
         access: &Access,
         vm: &Vm,
         settings: v1::BackupJob,
-    ) -> Result<Self, Status> {
+    ) -> Result<Self, Error> {
         let name = vm.spec.name.clone();
         let verify_earlier =
             damage::needs_verification(controller, &access.renewed(controller).repository);
@@ -348,7 +348,7 @@ impl Part {
         let copied = host.is_none().then_some(CopiedAt { vm: vm.id, epoch: vm.epoch });
         let node = match host {
             Some(node) if node.lacking_for_restore().is_some() => {
-                return Err(Status::failed_precondition(format!(
+                return Err(Error::refused(format!(
                     "VM {name} runs on {}, whose release cannot take backups; upgrade the node, or migrate the VM",
                     node.name
                 )));
@@ -368,7 +368,7 @@ impl Part {
         stage: BackupStage,
         group: &Group<'_>,
         index: usize,
-    ) -> Result<(), Status> {
+    ) -> Result<(), Error> {
         if self.next_stage(controller, group, index).await? != i32::from(stage) {
             return Err(self.confused());
         }
@@ -385,7 +385,7 @@ impl Part {
         controller: &Controller,
         group: &Group<'_>,
         index: usize,
-    ) -> Result<i32, Status> {
+    ) -> Result<i32, Error> {
         loop {
             let output = self.mover.next().await;
             // Check this first. If a stopped VM was started during its backup, that is the real cause of any mover
@@ -399,13 +399,13 @@ impl Part {
         }
     }
 
-    fn check_unchanged(&self, controller: &Controller) -> Result<(), Status> {
+    fn check_unchanged(&self, controller: &Controller) -> Result<(), Error> {
         let Some(copied) = self.copied else { return Ok(()) };
-        controller.state().check_unchanged(copied).map_err(|changed| Status::aborted(changed.text))
+        controller.state().check_unchanged(copied).map_err(|changed| Error::aborted(changed.text))
     }
 
     /// Tells the mover to write its manifest, and returns its result, which lists exactly one backup.
-    async fn commit(&mut self) -> Result<v1::BackupProgress, Status> {
+    async fn commit(&mut self) -> Result<v1::BackupProgress, Error> {
         self.mover.send(Input::Proceed(BackupStage::Uploaded.into())).await;
         let mut done = self.mover.drain(drop).await?;
         if self.is_saved {
@@ -417,9 +417,9 @@ impl Part {
         if done.backups.len() == 1 { Ok(done) } else { Err(self.confused()) }
     }
 
-    fn confused(&self) -> Status {
+    fn confused(&self) -> Error {
         let text = format!("the data mover of VM {} sent an unexpected message", self.name);
-        Status::failed_precondition(text)
+        Error::refused(text)
     }
 }
 
@@ -434,7 +434,7 @@ struct Group<'a> {
 
 impl Group<'_> {
     fn note(&self, index: usize, report: &v1::BackupProgress) {
-        let mut parts = self.parts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut parts = self.parts.lock();
         parts[index] = (report.bytes, report.total_bytes);
         let (bytes, total_bytes) =
             (parts.iter().map(|it| it.0).sum(), parts.iter().map(|it| it.1).sum());

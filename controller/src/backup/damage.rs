@@ -19,16 +19,17 @@ use bellwether_proto::v1;
 use prost::Message;
 use tokio::sync::{OwnedMutexGuard, watch};
 use tokio::time::{Instant, sleep, timeout};
-use tonic::Status;
 
 use super::doubts::{Doubts, Write};
 use super::mover::{Access, Job, Mover};
 use super::service::repositories::VERIFY;
 use super::{Activity, change};
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 use crate::base::pace::Changes;
-use crate::scope::handler::AdminApi;
+use crate::scope::Requester;
 use crate::tasks::Task;
+use crate::tasks::job::spawn_job;
 
 /// How long a failed read waits until its damage is recorded.
 const RECORD_MAX: Duration = Duration::from_secs(5);
@@ -106,7 +107,7 @@ fn next_batch(all: &BTreeSet<Finding>) -> BTreeSet<Finding> {
 
 /// Has the repository verified if a VM relies on the refused backup. The verification fails for as long as the refusal
 /// lasts.
-async fn record_refusal(controller: &Controller, finding: &Finding) -> Result<(), Status> {
+async fn record_refusal(controller: &Controller, finding: &Finding) -> Result<(), Error> {
     let _turn = take_turn(controller, &finding.repository_id).await;
     let name = {
         let state = controller.state();
@@ -138,7 +139,7 @@ pub async fn record(
     controller: &Controller,
     repository_id: &str,
     backups: BTreeSet<String>,
-) -> Result<(), Status> {
+) -> Result<(), Error> {
     if backups.is_empty() {
         return Ok(());
     }
@@ -194,7 +195,7 @@ async fn record_in_turn(
     controller: &Controller,
     repository_id: &str,
     mut backups: BTreeSet<String>,
-) -> Result<(), Status> {
+) -> Result<(), Error> {
     let note = {
         let state = controller.state();
         let mut all = state.backups.repositories.iter();
@@ -308,7 +309,7 @@ async fn record_doubts(controller: &Controller) -> bool {
     is_recorded
 }
 
-async fn record_doubt_in_turn(controller: &Controller, name: &str) -> Result<(), Status> {
+async fn record_doubt_in_turn(controller: &Controller, name: &str) -> Result<(), Error> {
     if unrecorded_doubt(controller, name).is_some() {
         change(controller, BackupChange::RequestVerification { repository: name.into() }).await?;
     }
@@ -332,7 +333,7 @@ pub async fn check_taken(
     access: &Access,
     write: &Write,
     taken: &v1::BackupProgress,
-) -> Result<(), Status> {
+) -> Result<(), Error> {
     let controller = &task.controller;
     let access = access.renewed(controller);
     if !write.may_inherit_damage(&access.repository) {
@@ -350,7 +351,7 @@ pub async fn check_taken(
     let Some(first) = unusable.first() else { return Ok(()) };
     record(controller, &access.repository.id, proven(&unusable)).await?;
     let what = if first.is_refused { "cannot be read" } else { "shares damaged data" };
-    Err(Status::aborted(format!(
+    Err(Error::aborted(format!(
         "backup {} {what} in repository {}; try again",
         first.id, access.name
     )))
@@ -379,11 +380,11 @@ impl Known {
 
     /// The failure of a verification that was refused a VM's last good backup. Other refused manifests do not fail it,
     /// because anyone with the credentials can write one.
-    pub fn refusal_in(&self, result: &v1::BackupProgress) -> Option<Status> {
+    pub fn refusal_in(&self, result: &v1::BackupProgress) -> Option<Error> {
         let refused =
             result.damaged.iter().find(|it| it.is_refused && self.last_backups.contains(&it.id))?;
         let text = format!("backup {} cannot be read: {}", refused.id, refused.problem);
-        Some(Status::failed_precondition(text))
+        Some(Error::refused(text))
     }
 
     /// The backups that count as damaged after a verification. A refusal neither proves nor disproves damage.
@@ -409,7 +410,7 @@ pub async fn record_verification(
     before: &Known,
     result: &v1::BackupProgress,
     mut is_complete: bool,
-) -> Result<(), Status> {
+) -> Result<(), Error> {
     let (name, id) = (&access.name, &access.repository.id);
     let _turn = take_turn(controller, id).await;
     let now = Known::of(controller, access);
@@ -492,11 +493,11 @@ pub async fn verify_after_damage(controller: Arc<Controller>) {
             }
             let doubts = with_doubts(&controller, repository, |it| it.clone());
             let by = "the cluster".to_owned();
-            let api = AdminApi::on_behalf_of(&controller, by, Permission::BackupRun);
+            let requester = Requester::automatic(by, Permission::BackupRun);
             let request =
                 v1::VerifyBackupsRequest { repository: name.clone(), ..Default::default() };
-            let task = Task::new(&api, Operation::Verify, true);
-            api.spawn_job(&VERIFY, request.encode_to_vec(), &task);
+            let task = Task::new(&controller, &requester, Operation::Verify, true);
+            spawn_job(&controller, &requester, &VERIFY, request.encode_to_vec(), &task);
             let attempt =
                 Attempt { at: Instant::now(), damaged: repository.damaged.clone(), doubts };
             begun.insert(name.clone(), attempt);

@@ -4,7 +4,7 @@
 //! opens the repository, and that it still has each VM's last good backup. It reads no data; see [`super::damage`].
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bellwether_core::backup::{BackupChange, LastBackup, Policy, PolicyJob, Repository};
@@ -13,8 +13,8 @@ use bellwether_core::{Node, State, Vm, readiness};
 use bellwether_proto::v1;
 use bellwether_types::NodeId;
 use futures::{StreamExt, stream};
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
-use tonic::{Code, Status};
 
 use super::dates::{FutureDates, Now};
 use super::doubts::Doubts;
@@ -23,6 +23,7 @@ use super::schedule::due_at;
 use crate::backup::Activity;
 use crate::base::clock::{age_ms, boot_ms, is_in_future, wall_ms};
 use crate::base::controller::Controller;
+use crate::base::error::{Error, ErrorKind};
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(30);
 /// The delay after an inconclusive probe, for example because its node was lost.
@@ -171,12 +172,8 @@ pub fn of_vm(controller: &Controller, state: &State, vm: &Vm) -> readiness::Stat
 }
 
 impl Probes {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Findings>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn edit<T>(&self, repository: &Repository, edit: impl FnOnce(&mut Findings) -> T) -> T {
-        edit(self.lock().entry(repository.id.clone()).or_default())
+        edit(self.0.lock().entry(repository.id.clone()).or_default())
     }
 
     pub fn with_doubts<T>(
@@ -194,7 +191,7 @@ impl Probes {
 
     /// Discards the results, because another leader may find worse before this controller leads again.
     pub fn expire(&self) {
-        for findings in self.lock().values_mut() {
+        for findings in self.0.lock().values_mut() {
             findings.probed_at = None;
         }
     }
@@ -210,7 +207,7 @@ impl Probes {
     }
 
     fn health(&self, repository: &Repository) -> Health {
-        let all = self.lock();
+        let all = self.0.lock();
         let is_recent =
             |it: &&Findings| it.probed_at.is_some_and(|at| at.elapsed() < RESULT_AGE_MAX);
         match all.get(&repository.id).filter(is_recent) {
@@ -325,11 +322,11 @@ impl Probes {
         let last = vm.profile.last_backups.get(name);
         let is_among = |ids: &BTreeSet<String>| last.is_some_and(|it| ids.contains(&it.id));
         let is_damaged = known.newest_damaged.contains(&vm.id) || is_among(&known.damaged);
-        let is_missing = self.lock().get(&known.id).is_some_and(|it| is_among(&it.missing));
+        let is_missing = self.0.lock().get(&known.id).is_some_and(|it| is_among(&it.missing));
         let needs_verification = self.with_doubts(known, |it| it.needs_verification(known));
         let is_misdated = last.is_some_and(|last| self.is_misdated(known, vm, last));
         let repository = name.to_owned();
-        let error_on = |node: &Node| self.lock().get(&known.id)?.errors_on.get(&node.id).cloned();
+        let error_on = |node: &Node| self.0.lock().get(&known.id)?.errors_on.get(&node.id).cloned();
         if let Some(error) = restorer.and_then(error_on) {
             return Err(Unrestorable::Unreachable { repository, error });
         }
@@ -424,7 +421,7 @@ async fn record_dates(controller: &Controller) {
 pub async fn probe_now(controller: &Controller, limit: Duration) -> BTreeSet<String> {
     let begun = Instant::now();
     let _found_below = timeout(limit, probe_all(controller)).await;
-    let (state, findings) = (controller.state(), controller.part::<Activity>().probes.lock());
+    let (state, findings) = (controller.state(), controller.part::<Activity>().probes.0.lock());
     let has_answered = |id| findings.get(id).is_some_and(|it| it.probed_at >= Some(begun));
     let all = state.backups.repositories.iter();
     all.filter(|(_, it)| !has_answered(&it.id)).map(|(name, _)| name.clone()).collect()
@@ -432,7 +429,12 @@ pub async fn probe_now(controller: &Controller, limit: Duration) -> BTreeSet<Str
 
 async fn probe_all(controller: &Controller) {
     let all = controller.state().backups.repositories.clone();
-    controller.part::<Activity>().probes.lock().retain(|id, _| all.values().any(|it| it.id == *id));
+    controller
+        .part::<Activity>()
+        .probes
+        .0
+        .lock()
+        .retain(|id, _| all.values().any(|it| it.id == *id));
     let probe_one = |(name, repository)| async move {
         let access = Access { name, repository };
         let turn = controller
@@ -479,8 +481,8 @@ async fn probe_on_owners(controller: &Controller, access: &Access) {
 }
 
 /// Whether a probe failed only because its node was lost or busy, which says nothing about the repository.
-fn is_inconclusive(status: &Status) -> bool {
-    matches!(status.code(), Code::Aborted | Code::ResourceExhausted)
+fn is_inconclusive(error: &Error) -> bool {
+    matches!(error.kind(), ErrorKind::Aborted | ErrorKind::Exhausted)
 }
 
 async fn probe(controller: &Controller, access: &Access) {
@@ -503,10 +505,7 @@ async fn probe(controller: &Controller, access: &Access) {
 }
 
 /// Returns the VMs' last good backups that are missing from the repository.
-async fn find_missing(
-    controller: &Controller,
-    access: &Access,
-) -> Result<BTreeSet<String>, Status> {
+async fn find_missing(controller: &Controller, access: &Access) -> Result<BTreeSet<String>, Error> {
     let expected_backups = {
         let state = controller.state();
         let last = state.vms.values().filter_map(|vm| vm.profile.last_backups.get(&access.name));
@@ -516,7 +515,7 @@ async fn find_missing(
     missing_for(Mover::anywhere(controller, access, job).await?).await
 }
 
-async fn missing_for(mut mover: Mover) -> Result<BTreeSet<String>, Status> {
+async fn missing_for(mut mover: Mover) -> Result<BTreeSet<String>, Error> {
     let mut missing = BTreeSet::new();
     let listed = mover.drain(|output| {
         if let Output::Listed(backup) = output {
@@ -525,9 +524,7 @@ async fn missing_for(mut mover: Mover) -> Result<BTreeSet<String>, Status> {
     });
     timeout(PROBE_TIMEOUT, listed).await.map_err(|_| {
         let seconds = PROBE_TIMEOUT.as_secs();
-        Status::deadline_exceeded(format!(
-            "no answer within {seconds} s; check its server and its mount"
-        ))
+        Error::timed_out(format!("no answer within {seconds} s; check its server and its mount"))
     })??;
     Ok(missing)
 }
@@ -548,14 +545,13 @@ pub fn damaged_backups(repository: &Repository) -> usize {
 
 /// Probes the repository after a verification, so that its health status is up to date at once. Also records the
 /// `failure` of the verification, if there is one.
-pub async fn note_verification(controller: &Controller, access: &Access, failure: Option<&Status>) {
+pub async fn note_verification(controller: &Controller, access: &Access, failure: Option<&Error>) {
     probe(controller, access).await;
     // Do not record a failed verification for an unreachable repository. It is reported as unreachable instead, and
     // that error clears when the repository is back.
     let is_reachable =
         controller.part::<Activity>().probes.edit(&access.repository, |it| it.error.is_none());
-    if let Some(status) = failure.filter(|it| is_reachable && it.code() == Code::FailedPrecondition)
-    {
+    if let Some(status) = failure.filter(|it| is_reachable && it.kind() == ErrorKind::Refused) {
         let (repository, error) = (access.name.clone(), status.message().to_owned());
         let failed = if controller.state().version >= BY_ID {
             BackupChange::NoteVerificationFailure { repository, error }

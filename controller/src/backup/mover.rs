@@ -6,7 +6,7 @@ use std::time::Duration;
 use bellwether_core::backup::{Location, Repository, Secrets};
 use bellwether_core::tasks::work::Target;
 use bellwether_core::{Node, State};
-use bellwether_member::{CallFailure, reason_of};
+use bellwether_member::CallFailure;
 use bellwether_proto::v1;
 use bellwether_proto::v1::host_backups_client::HostBackupsClient;
 use bellwether_types::capability::BACKUPS;
@@ -14,13 +14,14 @@ use bellwether_types::vm::Spec;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code, Status, Streaming};
 
 use super::damage::Unrecorded;
 use crate::base::commit::refusal;
 use crate::base::controller::Controller;
+use crate::base::error::{Error, ErrorKind};
 use crate::base::files::{NODES_TRIED_MAX, Worker, no_worker};
 use crate::base::links::Use;
+use crate::base::rpc::Incoming;
 use crate::tasks::Progress;
 use crate::tasks::{Begin, Task};
 
@@ -44,7 +45,7 @@ pub struct Access {
 
 impl Access {
     /// Looks up a repository by name. An empty name is accepted if there is only one repository.
-    pub fn to(controller: &Controller, name: &str) -> Result<Self, Status> {
+    pub fn to(controller: &Controller, name: &str) -> Result<Self, Error> {
         let state = controller.state();
         let (name, repository) = state.repository(name).map_err(refusal)?;
         Ok(Self { name: name.clone(), repository: repository.clone() })
@@ -60,13 +61,13 @@ impl Access {
     }
 
     /// Looks up a task's repository. Fails if the name now refers to a different repository than when the task began.
-    pub fn of_task(task: &Task, name: &str) -> Result<Self, Status> {
+    pub fn of_task(task: &Task, name: &str) -> Result<Self, Error> {
         let access = Self::to(&task.controller, name)?;
         let target = Target::Repository(access.repository.id.clone());
         if !task.is_resumed || task.read(|work| work.targets.contains(&target)) {
             Ok(access)
         } else {
-            Err(Status::not_found(format!("repository {name} was replaced by another one")))
+            Err(Error::not_found(format!("repository {name} was replaced by another one")))
         }
     }
 
@@ -103,7 +104,7 @@ pub fn location(location: &Location) -> v1::RepositoryLocation {
 pub struct Mover {
     node: String,
     input: mpsc::Sender<v1::MoverInput>,
-    output: Streaming<v1::MoverOutput>,
+    output: Incoming<v1::MoverOutput>,
     repository_id: String,
     damage: Unrecorded,
     has_found_damage: bool,
@@ -115,7 +116,7 @@ impl Mover {
         node: &Node,
         access: &Access,
         job: Job,
-    ) -> Result<Self, Status> {
+    ) -> Result<Self, Error> {
         Self::start(controller, node, access.renewed(controller).job(Some(job))).await
     }
 
@@ -123,17 +124,16 @@ impl Mover {
         controller: &Controller,
         node: &Node,
         job: v1::MoverJob,
-    ) -> Result<Self, Status> {
+    ) -> Result<Self, Error> {
         let (name, repository_id) = (node.name.clone(), job.repository_id.clone());
-        let channel =
-            controller.links.host(node, Use::Bulk).map_err(Status::failed_precondition)?;
+        let channel = controller.links.host(node, Use::Bulk).map_err(Error::refused)?;
         let mut client =
             HostBackupsClient::new(channel).max_decoding_message_size(OUTPUT_BYTES_MAX);
         let (input, queue) = mpsc::channel(INPUTS_MAX);
         let _is_empty = input.try_send(v1::MoverInput { kind: Some(Input::Job(job)) });
         let started = timeout(SILENCE_MAX, client.run(ReceiverStream::new(queue))).await;
         let started = started.map_err(|_| silent(&name))?;
-        let output = started.map_err(|status| failed(&name, &status))?.into_inner();
+        let output = started.map_err(|status| failed(&name, &status.into()))?.into_inner().into();
         let damage = controller.part::<Unrecorded>().clone();
         Ok(Self { node: name, input, output, repository_id, damage, has_found_damage: false })
     }
@@ -143,11 +143,11 @@ impl Mover {
         controller: &Controller,
         access: &Access,
         job: Job,
-    ) -> Result<Self, Status> {
+    ) -> Result<Self, Error> {
         let (nodes, mut failure) = (nodes(&controller.state()), no_worker());
         for node in nodes.iter().take(NODES_TRIED_MAX) {
             match Self::on(controller, node, access, job.clone()).await {
-                Err(status) if status.code() == Code::Aborted => failure = status,
+                Err(error) if error.kind() == ErrorKind::Aborted => failure = error,
                 started => return started,
             }
         }
@@ -165,7 +165,7 @@ impl Mover {
     }
 
     /// Returns the next output. Cancel-safe.
-    pub async fn next(&mut self) -> Result<Output, Status> {
+    pub async fn next(&mut self) -> Result<Output, Error> {
         // The job's failure follows. Whoever sees it must also see that the backup is not ready.
         if self.has_found_damage {
             self.damage.flush().await;
@@ -196,13 +196,13 @@ impl Mover {
         self.damage.flush().await;
     }
 
-    async fn receive(&mut self) -> Result<Output, Status> {
+    async fn receive(&mut self) -> Result<Output, Error> {
         let output = timeout(SILENCE_MAX, self.output.message()).await;
         match output.map_err(|_| silent(&self.node))? {
             // Ignore an unknown kind of message, which a later release may send.
             Ok(Some(output)) => Ok(output.kind.unwrap_or(Output::Progress(Default::default()))),
-            Ok(None) => Err(Status::aborted(format!("{}: the data mover ended early", self.node))),
-            Err(status) => Err(failed(&self.node, &status)),
+            Ok(None) => Err(Error::aborted(format!("{}: the data mover ended early", self.node))),
+            Err(error) => Err(failed(&self.node, &error)),
         }
     }
 
@@ -210,7 +210,7 @@ impl Mover {
     pub async fn drain(
         &mut self,
         mut each: impl FnMut(Output),
-    ) -> Result<v1::BackupProgress, Status> {
+    ) -> Result<v1::BackupProgress, Error> {
         loop {
             match self.next().await? {
                 Output::Progress(last) if last.done => return Ok(last),
@@ -220,7 +220,7 @@ impl Mover {
     }
 
     /// Forwards the mover's progress reports to `progress`, and returns the final result.
-    pub async fn finish(&mut self, progress: &Progress) -> Result<v1::BackupProgress, Status> {
+    pub async fn finish(&mut self, progress: &Progress) -> Result<v1::BackupProgress, Error> {
         self.drain(|output| {
             if let Output::Progress(report) = output {
                 progress.report(report.step, report.bytes, report.total_bytes);
@@ -230,25 +230,25 @@ impl Mover {
     }
 }
 
-fn silent(node: &str) -> Status {
+fn silent(node: &str) -> Error {
     let seconds = SILENCE_MAX.as_secs();
-    Status::aborted(format!("{node}: the data mover has sent nothing for {seconds} s"))
+    Error::aborted(format!("{node}: the data mover has sent nothing for {seconds} s"))
 }
 
 /// Converts a mover's error. The result must not look like a failure of this controller, or the client would try
 /// another controller; see [`Worker::failed`].
-fn failed(node: &str, status: &Status) -> Status {
-    use Code::{Aborted, Cancelled, InvalidArgument, NotFound, ResourceExhausted};
-    if CallFailure::of(status) != CallFailure::Answered {
-        let text = format!("{node}: the connection to its agent failed: {}", reason_of(status));
-        return Status::aborted(text);
+fn failed(node: &str, error: &Error) -> Error {
+    use ErrorKind::{Aborted, Cancelled, Exhausted, Invalid, NotFound};
+    if error.call_failure() != CallFailure::Answered {
+        let text = format!("{node}: the connection to its agent failed: {}", error.reason());
+        return Error::aborted(text);
     }
-    let code = match status.code() {
-        code @ (Aborted | InvalidArgument | NotFound | ResourceExhausted) => code,
+    let code = match error.kind() {
+        code @ (Aborted | Invalid | NotFound | Exhausted) => code,
         Cancelled => Aborted,
-        _ => Code::FailedPrecondition,
+        _ => ErrorKind::Refused,
     };
-    Status::new(code, format!("{node}: {}", status.message()))
+    Error::new(code, format!("{node}: {}", error.message()))
 }
 
 /// Whether a node is online and runs movers.
@@ -269,7 +269,7 @@ pub fn nodes(state: &State) -> Vec<Node> {
 }
 
 /// A node that runs movers, may run this VM, and sees the storages of its disks.
-pub async fn node_for(controller: &Controller, spec: &Spec) -> Result<Node, Status> {
+pub async fn node_for(controller: &Controller, spec: &Spec) -> Result<Node, Error> {
     let names: Vec<String> = {
         let state = controller.state();
         spec.disks.iter().map(|it| state.storage_of(&it.path).to_owned()).collect()
@@ -283,7 +283,7 @@ pub async fn node_seeing(
     controller: &Controller,
     storages: &[&str],
     is_suitable: impl Fn(&Node) -> bool,
-) -> Result<Node, Status> {
+) -> Result<Node, Error> {
     let (mut candidates, storages) = {
         let state = controller.state();
         let names = BTreeSet::from_iter(storages);
@@ -295,8 +295,8 @@ pub async fn node_seeing(
     'nodes: for node in candidates.into_iter().take(NODES_TRIED_MAX) {
         let worker = Worker::on(controller, &node)?;
         for storage in &storages {
-            if let Err(status) = worker.check(storage).await {
-                failure = worker.failed(&status);
+            if let Err(error) = worker.check(storage).await {
+                failure = worker.failed(&error);
                 continue 'nodes;
             }
         }
@@ -311,12 +311,15 @@ mod tests {
 
     #[test]
     fn a_movers_error_never_makes_the_client_try_another_controller() {
-        let code = |code| failed("n1", &Status::new(code, "why")).code();
-        for unclear in [Code::Unavailable, Code::Unknown, Code::DeadlineExceeded] {
-            assert_eq!(code(unclear), Code::FailedPrecondition);
+        let code = |code| failed("n1", &Error::new(code, "why")).kind();
+        for unclear in [ErrorKind::Unavailable, ErrorKind::Unknown, ErrorKind::TimedOut] {
+            assert_eq!(code(unclear), ErrorKind::Refused);
         }
-        assert_eq!((code(Code::NotFound), code(Code::Aborted)), (Code::NotFound, Code::Aborted));
-        let broken = Status::from_error(Box::new(std::io::Error::other("reset")));
-        assert_eq!(failed("n1", &broken).code(), Code::Aborted);
+        assert_eq!(
+            (code(ErrorKind::NotFound), code(ErrorKind::Aborted)),
+            (ErrorKind::NotFound, ErrorKind::Aborted)
+        );
+        let broken = tonic::Status::from_error(Box::new(std::io::Error::other("reset"))).into();
+        assert_eq!(failed("n1", &broken).kind(), ErrorKind::Aborted);
     }
 }

@@ -2,17 +2,17 @@
 //! the repository from deleting the backup.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bellwether_proto::v1;
+use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
-use tonic::{Code, Status};
 
 use super::mover::{Access, Job, Mover, Output};
 use super::{Activity, record, repository};
 use crate::base::controller::Controller;
-use crate::base::lock;
+use crate::base::error::{Error, ErrorKind};
 use crate::base::pace::Changes;
 
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -30,39 +30,37 @@ pub async fn pin(
     controller: &Controller,
     access: &Access,
     backup: &str,
-) -> Result<Option<String>, Status> {
+) -> Result<Option<String>, Error> {
     match update(controller, access, vec![backup.into()]).await {
         Ok(()) => Ok(None),
-        Err(status) if status.code() == Code::NotFound => {
-            Err(Status::failed_precondition(format!(
-                "cannot restore backup {backup} instantly: {}; choose another backup, or use --copy-first",
-                status.message()
-            )))
-        }
-        Err(status) => Ok(Some(format!(
+        Err(error) if error.kind() == ErrorKind::NotFound => Err(Error::refused(format!(
+            "cannot restore backup {backup} instantly: {}; choose another backup, or use --copy-first",
+            error.message()
+        ))),
+        Err(error) => Ok(Some(format!(
             "other clusters must not prune repository {} until the restore is complete, because backup {backup} \
              cannot be pinned: {}",
             access.name,
-            status.message()
+            error.message()
         ))),
     }
 }
 
 /// Removes the pins of restores that have just ended, before the cluster loses the repository.
-pub async fn release(controller: &Controller, access: &Access) -> Result<(), Status> {
+pub async fn release(controller: &Controller, access: &Access) -> Result<(), Error> {
     let has_pins = held(controller, access).is_some_and(|it| !it.is_empty());
     if has_pins { update(controller, access, Vec::new()).await } else { Ok(()) }
 }
 
 pub async fn reconcile_pins(controller: Arc<Controller>) {
     // Other leaders may have changed the pins.
-    lock(&controller.part::<Held>().0).clear();
+    controller.part::<Held>().0.lock().clear();
     let mut changes = Changes::of(&controller);
     let mut failed_at = BTreeMap::<String, Instant>::new();
     loop {
         failed_at.retain(|_, at| at.elapsed() < RETRY_DELAY);
         let all = controller.state().backups.repositories.clone();
-        lock(&controller.part::<Held>().0).retain(|id, _| all.values().any(|it| it.id == *id));
+        controller.part::<Held>().0.lock().retain(|id, _| all.values().any(|it| it.id == *id));
         let is_idle = all.is_empty();
         for (name, repository) in all {
             let access = Access { name, repository };
@@ -81,7 +79,7 @@ pub async fn reconcile_pins(controller: Arc<Controller>) {
     }
 }
 
-async fn reconcile(controller: &Controller, access: &Access) -> Result<(), Status> {
+async fn reconcile(controller: &Controller, access: &Access) -> Result<(), Error> {
     let mut needed = BTreeSet::new();
     for (_, mark) in controller.state().restoring() {
         if mark.repository == access.name {
@@ -96,14 +94,14 @@ async fn reconcile(controller: &Controller, access: &Access) -> Result<(), Statu
 }
 
 fn held(controller: &Controller, access: &Access) -> Option<BTreeSet<String>> {
-    lock(&controller.part::<Held>().0).get(&access.repository.id).cloned()
+    controller.part::<Held>().0.lock().get(&access.repository.id).cloned()
 }
 
 /// Pins the backups in `add`, and unpins those that the cluster no longer uses.
-async fn update(controller: &Controller, access: &Access, add: Vec<String>) -> Result<(), Status> {
+async fn update(controller: &Controller, access: &Access, add: Vec<String>) -> Result<(), Error> {
     let turn = controller.part::<Activity>().turn(&format!("pins of {}", access.name));
     let _turn = turn.lock().await;
-    lock(&controller.part::<Held>().0).remove(&access.repository.id);
+    controller.part::<Held>().0.lock().remove(&access.repository.id);
     let cluster_id = record::cluster_id(&controller.state());
     let job = Job::Pin(v1::PinJob {
         cluster_id,
@@ -119,8 +117,8 @@ async fn update(controller: &Controller, access: &Access, add: Vec<String>) -> R
         };
         Mover::anywhere(controller, access, job).await?.drain(note).await
     };
-    let silent = |_| Status::aborted(format!("no answer within {} s", JOB_MAX.as_secs()));
+    let silent = |_| Error::aborted(format!("no answer within {} s", JOB_MAX.as_secs()));
     timeout(JOB_MAX, updated).await.map_err(silent)??;
-    lock(&controller.part::<Held>().0).insert(access.repository.id.clone(), pinned);
+    controller.part::<Held>().0.lock().insert(access.repository.id.clone(), pinned);
     Ok(())
 }

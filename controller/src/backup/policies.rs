@@ -1,7 +1,7 @@
 //! Runs backup policies, and corrects the VMs' last good backups after interrupted deletions and recoveries.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bellwether_core::access::auth::Permission;
@@ -14,11 +14,11 @@ use bellwether_core::{Outcome, State, Vm};
 use bellwether_proto::v1;
 use bellwether_types::VmId;
 use bellwether_types::text::excerpt;
+use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::Semaphore;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep};
-use tonic::Status;
 
 use super::copy::Route;
 use super::create::{self, Plan};
@@ -29,11 +29,12 @@ use crate::backup;
 use crate::base::clock::wall_ms;
 use crate::base::commit::until;
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 use crate::base::leadership::while_leading;
-use crate::base::lock;
 use crate::base::pace::Changes;
-use crate::scope::handler::AdminApi;
+use crate::scope::Requester;
 use crate::tasks::Task;
+use crate::tasks::job::spawn_job;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// How many backups and verifications run at once, over all policies. VMs that are backed up together count as one
@@ -51,34 +52,29 @@ type Key = (String, PolicyJob);
 #[derive(Default)]
 struct Requests(Mutex<BTreeMap<String, u64>>);
 
-impl AdminApi {
-    pub async fn run_backup_policy(
-        &self,
-        v1::BackupPolicyRequest { name }: v1::BackupPolicyRequest,
-    ) -> Result<v1::Done, Status> {
-        let runs = |state: &State| state.backups.policies.get(&name).map(|it| it.backups.clone());
-        let before = runs(&self.controller.state()).ok_or_else(|| {
-            Status::not_found(format!(
-                "there is no backup policy `{}`; see `bell backup policy list`",
-                excerpt(&name)
-            ))
-        })?;
-        if self.controller.state().shutdown.cluster.is_some() {
-            return Err(Status::failed_precondition(
-                "the cluster is shut down; run `bell cluster start` first",
-            ));
-        }
-        if before.is_running {
-            return Err(Status::failed_precondition(format!(
-                "policy {name} is already running; wait for that run"
-            )));
-        }
-        lock(&self.controller.part::<Requests>().0).insert(name.clone(), before.last_at);
-        let has_begun =
-            |state: &State| runs(state).is_none_or(|it| it.last_at != before.last_at).then_some(());
-        while_leading(&self.controller, until(&self.controller, has_begun)).await?;
-        Ok(v1::Done {})
+pub async fn run_backup_policy(
+    controller: &Controller,
+    _: &Requester,
+    v1::BackupPolicyRequest { name }: v1::BackupPolicyRequest,
+) -> Result<v1::Done, Error> {
+    let runs = |state: &State| state.backups.policies.get(&name).map(|it| it.backups.clone());
+    let before = runs(&controller.state()).ok_or_else(|| {
+        Error::not_found(format!(
+            "there is no backup policy `{}`; see `bell backup policy list`",
+            excerpt(&name)
+        ))
+    })?;
+    if controller.state().shutdown.cluster.is_some() {
+        return Err(Error::refused("the cluster is shut down; run `bell cluster start` first"));
     }
+    if before.is_running {
+        return Err(Error::refused(format!("policy {name} is already running; wait for that run")));
+    }
+    controller.part::<Requests>().0.lock().insert(name.clone(), before.last_at);
+    let has_begun =
+        |state: &State| runs(state).is_none_or(|it| it.last_at != before.last_at).then_some(());
+    while_leading(controller, until(controller, has_begun)).await?;
+    Ok(v1::Done {})
 }
 
 pub async fn run_policies(controller: Arc<Controller>) {
@@ -110,7 +106,7 @@ fn next_steps(
         return Vec::new();
     }
     let (policies, now) = (controller.state().backups.policies.clone(), wall_ms());
-    let (mut steps, mut requests) = (Vec::new(), lock(&controller.part::<Requests>().0));
+    let (mut steps, mut requests) = (Vec::new(), controller.part::<Requests>().0.lock());
     requests.retain(|name, at| policies.get(name).is_some_and(|it| it.backups.last_at == *at));
     for (name, policy) in &policies {
         for job in PolicyJob::ALL {
@@ -128,7 +124,7 @@ fn next_steps(
 /// Commits a step in the run of a policy's job, and returns whether the step was applied.
 async fn advance(controller: &Controller, policy: &str, job: PolicyJob, step: RunStep) -> bool {
     let change = BackupChange::AdvanceRun { policy: policy.into(), job, step, now: wall_ms() };
-    let warn = |it: &Status| tracing::warn!(policy, error = it.message(), "cannot record a run");
+    let warn = |it: &Error| tracing::warn!(policy, error = it.message(), "cannot record a run");
     matches!(backup::change(controller, change).await.inspect_err(warn), Ok(Outcome::Done))
 }
 
@@ -158,8 +154,8 @@ impl Run {
         advance(&self.controller, &self.policy, job, RunStep::End { error }).await;
     }
 
-    fn api(&self, permission: Permission) -> AdminApi {
-        AdminApi::on_behalf_of(&self.controller, format!("policy {}", self.policy), permission)
+    fn requester(&self, permission: Permission) -> Requester {
+        Requester::automatic(format!("policy {}", self.policy), permission)
     }
 
     /// Creates the task for one operation of a policy's run. The task ends when this controller stops leading, and the
@@ -170,7 +166,8 @@ impl Run {
         } else {
             Permission::BackupRun
         };
-        let task = Task::new(&self.api(permission), operation, false);
+        let requester = self.requester(permission);
+        let task = Task::new(&self.controller, &requester, operation, false);
         // Suppress the task's failure event, because the policy's run raises its own event when it ends.
         task.mark_reported();
         task
@@ -195,19 +192,19 @@ impl Run {
         };
         for group in groups {
             let plan = Plan { access: access.clone(), vms: group.clone(), settings: job.clone() };
-            if let Err(status) = self.back_up_group(plan).await {
+            if let Err(error) = self.back_up_group(plan).await {
                 let state = self.controller.state();
                 let names = Vec::from_iter(group.iter().map(|vm| state.vm_name(*vm))).join(", ");
-                problems.push(format!("{names}: {}", status.message()));
+                problems.push(format!("{names}: {}", error.message()));
             }
         }
         let mut repositories = Vec::from_iter(settings.repositories());
         // The copy comes before the retention, which may delete the last backup that both repositories have.
         match self.copy().await {
-            Err(status) => {
+            Err(error) => {
                 problems.push(format!(
                     "the copy: {}; the originals are not pruned until a copy succeeds",
-                    status.message()
+                    error.message()
                 ));
                 // A full target may need its own retention before a copy can succeed.
                 repositories.retain(|name| **name != settings.repository);
@@ -215,8 +212,8 @@ impl Run {
             copied => problems.extend(problem_of("the copy", copied)),
         }
         for name in repositories {
-            if let Err(status) = self.apply_retention(name).await {
-                problems.push(format!("cannot apply the retention: {}", status.message()));
+            if let Err(error) = self.apply_retention(name).await {
+                problems.push(format!("cannot apply the retention: {}", error.message()));
             }
         }
         problems
@@ -232,7 +229,7 @@ impl Run {
         }
     }
 
-    async fn copy(&self) -> Result<v1::BackupProgress, Status> {
+    async fn copy(&self) -> Result<v1::BackupProgress, Error> {
         let settings = self.settings().unwrap_or_default();
         let Some(copy) = &settings.copy else { return Ok(Default::default()) };
         let [from, to] =
@@ -282,20 +279,20 @@ impl Run {
                 wait_s: settings.test_wait_s,
                 ..Default::default()
             };
-            let api = self.api(Permission::BackupRestore);
-            let task = Task::new(&api, Operation::TestRestore, true);
-            api.spawn_job(&trial::TEST, request.encode_to_vec(), &task);
-            let Err(status) = task.ended().await else { continue };
+            let requester = self.requester(Permission::BackupRestore);
+            let task = Task::new(&self.controller, &requester, Operation::TestRestore, true);
+            spawn_job(&self.controller, &requester, &trial::TEST, request.encode_to_vec(), &task);
+            let Err(error) = task.ended().await else { continue };
             if self.controller.state().shutdown.cluster.is_some() {
                 untested.push_front(id);
             } else {
-                problems.push(format!("{}: {}", vm.spec.name, status.message()));
+                problems.push(format!("{}: {}", vm.spec.name, error.message()));
             }
         }
         problems
     }
 
-    async fn back_up_group(&self, mut plan: Plan) -> Result<(), Status> {
+    async fn back_up_group(&self, mut plan: Plan) -> Result<(), Error> {
         let since = Instant::now();
         loop {
             let slot = self.slots.acquire().await;
@@ -314,7 +311,7 @@ impl Run {
                 return task.run_inline(begin, create::run(&task, &plan)).await.map(drop);
             }
             if since.elapsed() > BUSY_WAIT_MAX {
-                return Err(Status::aborted("another backup was still running after an hour"));
+                return Err(Error::aborted("another backup was still running after an hour"));
             }
             drop(slot);
             sleep(INTERVAL).await;
@@ -323,7 +320,7 @@ impl Run {
 
     /// Applies the policy's current retention settings, because the operator may have chosen to keep more backups since
     /// the run began.
-    async fn apply_retention(&self, repository: &str) -> Result<(), Status> {
+    async fn apply_retention(&self, repository: &str) -> Result<(), Error> {
         let settings = self.settings().unwrap_or_default();
         let own = (settings.repository == repository).then_some(settings.keep);
         let keep = own.or(settings
@@ -348,7 +345,7 @@ impl Run {
         task.run_inline(access.begin("prune", Vec::new()), prune).await.map(drop)
     }
 
-    async fn verify(&self, repository: &str) -> Result<v1::BackupProgress, Status> {
+    async fn verify(&self, repository: &str) -> Result<v1::BackupProgress, Error> {
         let access = &Access::to(&self.controller, repository)?;
         let (_slot, task) = (self.slots.acquire().await, self.task(Operation::Verify));
         let verify = repository::verify(&self.controller, access, String::new(), &task);
@@ -356,11 +353,11 @@ impl Run {
     }
 }
 
-fn problem_of(subject: &str, result: Result<v1::BackupProgress, Status>) -> Option<String> {
+fn problem_of(subject: &str, result: Result<v1::BackupProgress, Error>) -> Option<String> {
     match result {
         Ok(result) if result.damaged.is_empty() => None,
         Ok(result) => Some(format!("{subject}: damaged backups: {}", result.damaged.len())),
-        Err(status) => Some(format!("{subject}: {}", status.message())),
+        Err(error) => Some(format!("{subject}: {}", error.message())),
     }
 }
 

@@ -16,9 +16,8 @@ use bellwether_core::{State, Vm};
 use bellwether_proto::v1;
 use bellwether_types::text::excerpt;
 use bellwether_types::vm::{DiskSpec, Spec};
-use tonic::Status;
-use tonic::metadata::MetadataValue;
 
+use crate::base::error::{Detail, Error};
 use crate::base::files::file_ref;
 use crate::base::view;
 
@@ -198,19 +197,13 @@ pub fn missing_cd(vm: &str, cd: &v1::BackedUpCd) -> String {
     )
 }
 
-pub fn unreadable(why: impl std::fmt::Display) -> Status {
-    let mut status = Status::failed_precondition(format!(
+pub fn unreadable(why: impl std::fmt::Display) -> Error {
+    Error::refused(format!(
         "cannot read the VM's specification in the backup: {why}; `bell backup export` can still write its disks"
-    ));
-    status.metadata_mut().insert(UNREADABLE, MetadataValue::from_static("true"));
-    status
+    )).with_detail(Detail::UnreadableRecord)
 }
 
 /// Whether [`unreadable`] has made this error.
-pub fn is_unreadable(status: &Status) -> bool {
-    status.metadata().contains_key(UNREADABLE)
+pub fn is_unreadable(error: &Error) -> bool {
+    error.has(Detail::UnreadableRecord)
 }
-
-/// The metadata key that marks those errors. A source error cannot, because a status with one counts as a lost
-/// connection.
-const UNREADABLE: &str = "bellwether-unreadable-record";

@@ -13,13 +13,13 @@ use bellwether_core::version::BACKUP_ORDER;
 use bellwether_proto::v1;
 use bellwether_types::{TaskId, VmId};
 use tokio::sync::OwnedMutexGuard;
-use tonic::Status;
 
 use super::damage::Unrecorded;
 use super::mover::{Access, Input, Job, Mover, Output};
 use super::{change, choice, damage, health, record};
 use crate::backup::Activity;
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 use crate::tasks::Progress;
 use crate::tasks::Task;
 
@@ -28,7 +28,7 @@ pub async fn list(
     controller: &Controller,
     access: &Access,
     mut each: impl FnMut(v1::Backup),
-) -> Result<(), Status> {
+) -> Result<(), Error> {
     let mut mover = Mover::anywhere(controller, access, Job::List(v1::ListJob::default())).await?;
     let mut unreadable = BTreeSet::new();
     let unrecorded = controller.part::<Unrecorded>();
@@ -53,9 +53,9 @@ pub async fn open(
     access: &Access,
     wanted: v1::BackupChoice,
     check_originals: bool,
-) -> Result<(Mover, v1::BackupData), Status> {
+) -> Result<(Mover, v1::BackupData), Error> {
     if wanted.vm.is_empty() && wanted.id.is_empty() {
-        return Err(Status::invalid_argument("give the name of a VM, or the ID of a backup"));
+        return Err(Error::invalid("give the name of a VM, or the ID of a backup"));
     }
     let (vm, note) = if wanted.id.is_empty() {
         choice::resolve(controller, access, &wanted.vm, wanted.at_ms).await?
@@ -92,7 +92,7 @@ pub async fn verify(
     access: &Access,
     vm: String,
     task: &Task,
-) -> Result<v1::BackupProgress, Status> {
+) -> Result<v1::BackupProgress, Error> {
     let result = verify_and_record(controller, access, vm, task).await;
     damage::end_read(task, result.is_ok()).await;
     result
@@ -103,7 +103,7 @@ async fn verify_and_record(
     access: &Access,
     vm: String,
     task: &Task,
-) -> Result<v1::BackupProgress, Status> {
+) -> Result<v1::BackupProgress, Error> {
     let (is_complete, progress) = (vm.is_empty(), &task.progress);
     let before = damage::Known::of(controller, access);
     let verified = async {
@@ -115,10 +115,10 @@ async fn verify_and_record(
         Ok(result)
     };
     // If the task is cancelled, return without recording a failed verification: the repository is not at fault.
-    let result: Result<_, Status> = task.unless_cancelled(async { Ok(verified.await) }).await?;
+    let result: Result<_, Error> = task.unless_cancelled(async { Ok(verified.await) }).await?;
     let failure = match &result {
         Ok(result) => damage::Known::of(controller, access).refusal_in(result),
-        Err(status) => Some(status.clone()),
+        Err(error) => Some(error.clone()),
     };
     health::note_verification(controller, access, failure.as_ref()).await;
     let (result, is_complete) = (result?, is_complete && failure.is_none());
@@ -168,7 +168,7 @@ pub async fn prune(
     access: &Access,
     job: v1::PruneJob,
     progress: &Progress,
-) -> Result<v1::BackupProgress, Status> {
+) -> Result<v1::BackupProgress, Error> {
     let name = &access.name;
     let turn = take_turn(controller, name, progress).await;
     let pinned = pinned(controller, name);
@@ -178,7 +178,7 @@ pub async fn prune(
             state.tasks_using(Target::Backup(id.clone())).next().map_or(TaskId(0), |it| it.id);
         let by = if task.0 == 0 { String::new() } else { format!(" by task {task}") };
         let text = format!("cannot delete backup {id}: it is being restored or read{by}");
-        return Err(Status::failed_precondition(with_remedy(&text, task)));
+        return Err(Error::refused(with_remedy(&text, task)));
     }
     // Read the list of damaged backups again, because it may have changed while this prune waited for the lock.
     let damaged = Access::to(controller, name)?.repository.damaged.into_iter().collect();
@@ -198,7 +198,7 @@ async fn follow_prune(
     repository: &str,
     mut mover: Mover,
     progress: &Progress,
-) -> Result<v1::BackupProgress, Status> {
+) -> Result<v1::BackupProgress, Error> {
     let mut doomed = BTreeSet::new();
     loop {
         match mover.next().await? {
@@ -234,14 +234,14 @@ pub fn pinned(controller: &Controller, repository: &str) -> Vec<String> {
 }
 
 /// Makes the next [`correct_last`] list the repository. A deletion of no backups only raises the revision.
-pub async fn request_correction(controller: &Controller, name: &str) -> Result<(), Status> {
+pub async fn request_correction(controller: &Controller, name: &str) -> Result<(), Error> {
     let nothing = BackupChange::BeginDeletion { repository: name.into(), backups: BTreeSet::new() };
     change(controller, nothing).await.map(drop)
 }
 
 /// Recomputes each VM's last good backup in this repository, if a deletion or a recovery may have changed it. It is
 /// put off while a new backup may have inherited damage.
-pub async fn correct_last(controller: &Controller, name: &str) -> Result<(), Status> {
+pub async fn correct_last(controller: &Controller, name: &str) -> Result<(), Error> {
     let access = Access::to(controller, name)?;
     let revision = access.repository.revision;
     // Each deletion raises the repository's revision, and holds the repository's prune lock while it runs. So if the

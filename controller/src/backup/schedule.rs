@@ -9,15 +9,16 @@ use croner::{CivilDateTime, Cron, CronDateTime, CronError, Resolution, Weekday};
 use jiff::civil::DateTime;
 use jiff::tz::{AmbiguousOffset, TimeZone};
 use jiff::{SignedDuration, Timestamp, Zoned};
-use tonic::Status;
+
+use crate::base::error::Error;
 
 /// Looks up a time zone by name. An empty name means UTC.
-pub fn time_zone(name: &str) -> Result<TimeZone, Status> {
+pub fn time_zone(name: &str) -> Result<TimeZone, Error> {
     if name.is_empty() {
         return Ok(TimeZone::UTC);
     }
     TimeZone::get(name).map_err(|_| {
-        Status::invalid_argument(format!(
+        Error::invalid(format!(
             "unknown time zone `{}`; give an IANA name such as Europe/Berlin, and install tzdata on every host",
             excerpt(name)
         ))
@@ -25,13 +26,13 @@ pub fn time_zone(name: &str) -> Result<TimeZone, Status> {
 }
 
 /// Refuses a schedule that is malformed, or has no time after `now_ms`.
-pub fn check(schedule: &str, zone: &TimeZone, now_ms: u64) -> Result<(), Status> {
+pub fn check(schedule: &str, zone: &TimeZone, now_ms: u64) -> Result<(), Error> {
     let why = match parse(schedule) {
         Ok(cron) if next_after(&cron, zone, now_ms).is_some() => return Ok(()),
         Ok(_) => "it names no day that exists".to_owned(),
         Err(error) => excerpt(error.to_string().trim_end_matches('.')),
     };
-    Err(Status::invalid_argument(format!(
+    Err(Error::invalid(format!(
         "`{}` is not a valid schedule ({why}); give five fields (minute, hour, day, month, weekday) such as \
          `30 2 * * *`, or @hourly, @daily, @weekly or @monthly",
         excerpt(schedule)

@@ -13,12 +13,13 @@ use bellwether_proto::v1::agent_client::AgentClient;
 use bellwether_proto::v1::host_recovery_client::HostRecoveryClient;
 use bellwether_types::vm::Spec;
 use bellwether_types::{Epoch, NodeId, StateFileRef, TaskId, VmId};
+use tonic::Request;
 use tonic::transport::Channel;
-use tonic::{Code, Request, Status};
 
 use super::controller::Controller;
 use super::legacy;
 use super::links::Use;
+use crate::base::error::{Error, ErrorKind};
 
 /// The size limit of an agent's reply. It is large, because a survey reply can list every VM of the cluster.
 const REPLY_BYTES_MAX: usize = 256 << 20;
@@ -33,7 +34,7 @@ pub async fn inspect(
     controller: &Controller,
     node: &Node,
     spec: &Spec,
-) -> Result<Vec<String>, Status> {
+) -> Result<Vec<String>, Error> {
     Ok(ask_inspect(controller, node, spec, false).await?.problems)
 }
 
@@ -42,7 +43,7 @@ pub async fn inspect_in_detail(
     controller: &Controller,
     node: &Node,
     spec: &Spec,
-) -> Result<Vec<v1::InspectProblem>, Status> {
+) -> Result<Vec<v1::InspectProblem>, Error> {
     let v1::InspectReply { problems, details, .. } =
         ask_inspect(controller, node, spec, false).await?;
     if details.is_empty() {
@@ -56,7 +57,7 @@ pub async fn test_start(
     controller: &Controller,
     node: &Node,
     spec: &Spec,
-) -> Result<v1::InspectReply, Status> {
+) -> Result<v1::InspectReply, Error> {
     ask_inspect(controller, node, spec, true).await
 }
 
@@ -65,10 +66,10 @@ async fn ask_inspect(
     node: &Node,
     spec: &Spec,
     is_readiness_test: bool,
-) -> Result<v1::InspectReply, Status> {
+) -> Result<v1::InspectReply, Error> {
     let storage = storage(&controller.state());
     let request = v1::InspectRequest { spec: Some(spec.into()), storage, is_readiness_test };
-    let mut agent = controller.links.agent(node).map_err(Status::unavailable)?;
+    let mut agent = controller.links.agent(node).map_err(Error::unavailable)?;
     Ok(agent.inspect(within(SHORT, request)).await?.into_inner())
 }
 
@@ -77,8 +78,8 @@ pub async fn identify_disks(
     controller: &Controller,
     node: &Node,
     request: v1::IdentifyDisksRequest,
-) -> Result<Vec<String>, Status> {
-    let mut agent = controller.links.agent(node).map_err(Status::unavailable)?;
+) -> Result<Vec<String>, Error> {
+    let mut agent = controller.links.agent(node).map_err(Error::unavailable)?;
     Ok(agent.identify_disks(within(SHORT, request)).await?.into_inner().identities)
 }
 
@@ -89,17 +90,21 @@ pub async fn accept_saved_disk(
     node: &Node,
     file: &StateFileRef,
     path: String,
-) -> Result<(), Status> {
+) -> Result<(), Error> {
     let storage = storage(&controller.state());
     let request = v1::AcceptSavedDiskRequest { storage, file: Some(file.into()), path };
-    let mut agent = controller.links.agent(node).map_err(Status::unavailable)?;
-    agent.accept_saved_disk(within(SHORT, request)).await.map(drop)
+    let mut agent = controller.links.agent(node).map_err(Error::unavailable)?;
+    agent.accept_saved_disk(within(SHORT, request)).await.map(drop).map_err(Error::from)
 }
 
 /// Switches a running guest to the file that a disk's path names now.
-pub async fn reopen_disk(controller: &Controller, vm: &Vm, path: String) -> Result<(), Status> {
+pub async fn reopen_disk(controller: &Controller, vm: &Vm, path: String) -> Result<(), Error> {
     let (mut agent, order) = runner_of(controller, vm).await?;
-    agent.reopen_vm_disk(within(SHORT, v1::ReopenVmDiskRequest { order, path })).await.map(drop)
+    agent
+        .reopen_vm_disk(within(SHORT, v1::ReopenVmDiskRequest { order, path }))
+        .await
+        .map(drop)
+        .map_err(Error::from)
 }
 
 /// Has a node read a VM's console log from the storage.
@@ -108,10 +113,10 @@ pub async fn console_log(
     node: &Node,
     vm: VmId,
     hvc0: bool,
-) -> Result<v1::ConsoleLog, Status> {
+) -> Result<v1::ConsoleLog, Error> {
     let storage = storage(&controller.state());
     let request = v1::ReadConsoleLogRequest { storage, vm_id: vm.to_string(), hvc0 };
-    let mut agent = controller.links.agent(node).map_err(Status::unavailable)?;
+    let mut agent = controller.links.agent(node).map_err(Error::unavailable)?;
     Ok(agent.read_console_log(within(SHORT, request)).await?.into_inner())
 }
 
@@ -120,18 +125,26 @@ pub async fn selftest(
     controller: &Controller,
     node: &Node,
     request: v1::SelftestRequest,
-) -> Result<Vec<v1::SelftestCheck>, Status> {
-    let mut agent = controller.links.agent(node).map_err(Status::unavailable)?;
+) -> Result<Vec<v1::SelftestCheck>, Error> {
+    let mut agent = controller.links.agent(node).map_err(Error::unavailable)?;
     Ok(agent.selftest(within(SELFTEST_TIMEOUT, request)).await?.into_inner().checks)
 }
 
 /// Pauses or resumes the guest of a running VM.
-pub async fn set_paused(controller: &Controller, vm: &Vm, paused: bool) -> Result<(), Status> {
+pub async fn set_paused(controller: &Controller, vm: &Vm, paused: bool) -> Result<(), Error> {
     let (mut agent, order) = runner_of(controller, vm).await?;
     if paused {
-        agent.pause_vm(within(SHORT, v1::PauseVmRequest { order })).await.map(drop)
+        agent
+            .pause_vm(within(SHORT, v1::PauseVmRequest { order }))
+            .await
+            .map(drop)
+            .map_err(Error::from)
     } else {
-        agent.resume_vm(within(SHORT, v1::ResumeVmRequest { order })).await.map(drop)
+        agent
+            .resume_vm(within(SHORT, v1::ResumeVmRequest { order }))
+            .await
+            .map(drop)
+            .map_err(Error::from)
     }
 }
 
@@ -141,14 +154,14 @@ pub async fn adjust(
     controller: &Controller,
     vm: &Vm,
     disk: Option<v1::DiskSize>,
-) -> Result<(), Status> {
+) -> Result<(), Error> {
     let (mut agent, order) = runner_of(controller, vm).await?;
     let request = v1::AdjustVmRequest { order, spec: Some((&vm.spec).into()), disk };
-    agent.adjust_vm(within(SHORT, request)).await.map(drop)
+    agent.adjust_vm(within(SHORT, request)).await.map(drop).map_err(Error::from)
 }
 
 /// Asks a VM's runner to measure the guest's dirty rate, in bytes per second.
-pub async fn sample(controller: &Controller, vm: &Vm) -> Result<DirtyRate, Status> {
+pub async fn sample(controller: &Controller, vm: &Vm) -> Result<DirtyRate, Error> {
     let (mut agent, order) = runner_of(controller, vm).await?;
     let rate = agent.sample_vm(within(SHORT, v1::SampleVmRequest { order })).await?;
     let v1::DirtyRate { bytes_per_s, working_set_bytes, in_use_bytes } = rate.into_inner();
@@ -159,12 +172,12 @@ pub async fn sample(controller: &Controller, vm: &Vm) -> Result<DirtyRate, Statu
 async fn runner_of(
     controller: &Controller,
     vm: &Vm,
-) -> Result<(AgentClient<Channel>, Option<v1::Order>), Status> {
+) -> Result<(AgentClient<Channel>, Option<v1::Order>), Error> {
     let Place::Runner(runner) = &vm.place else {
-        return Err(Status::failed_precondition(format!("VM {} is not running", vm.spec.name)));
+        return Err(Error::refused(format!("VM {} is not running", vm.spec.name)));
     };
     let confirmed = controller.raft.confirm_leadership().await;
-    let term = confirmed.map_err(|error| Status::unavailable(error.to_string()))?.term;
+    let term = confirmed.map_err(|error| Error::unavailable(error.to_string()))?.term;
     address(controller, term, runner.node, vm.id, runner.epoch)
 }
 
@@ -174,11 +187,11 @@ pub fn address(
     node: NodeId,
     vm: VmId,
     epoch: Epoch,
-) -> Result<(AgentClient<Channel>, Option<v1::Order>), Status> {
+) -> Result<(AgentClient<Channel>, Option<v1::Order>), Error> {
     let node = controller.state().nodes.get(&node).cloned();
-    let node = node.ok_or_else(|| Status::unavailable("the VM's node is not in the cluster"))?;
-    let agent = controller.links.agent(&node).map_err(Status::unavailable)?;
-    let order = order(term, TaskId(0), vm, epoch, &node).map_err(Status::unavailable)?;
+    let node = node.ok_or_else(|| Error::unavailable("the VM's node is not in the cluster"))?;
+    let agent = controller.links.agent(&node).map_err(Error::unavailable)?;
+    let order = order(term, TaskId(0), vm, epoch, &node).map_err(Error::unavailable)?;
     Ok((agent, Some(order)))
 }
 
@@ -188,24 +201,24 @@ pub fn within<T>(timeout: Duration, message: T) -> Request<T> {
     request
 }
 
-/// Whether a status code leaves the outcome of the call unknown.
-pub fn is_unknown(code: Code) -> bool {
+/// Whether this kind of error leaves the outcome of the call unknown.
+pub fn is_unknown(code: ErrorKind) -> bool {
     kind(code) == Kind::Silent
 }
 
 /// The error for a command that failed but may still have been executed.
-pub fn outcome_unknown(order: &str, status: &Status) -> Status {
-    let why = status.message();
-    Status::deadline_exceeded(format!("{order}: the outcome is unknown, retry the command: {why}"))
+pub fn outcome_unknown(order: &str, error: &Error) -> Error {
+    let why = error.message();
+    Error::timed_out(format!("{order}: the outcome is unknown, retry the command: {why}"))
 }
 
 /// Why an agent did not carry out a request.
-pub fn why(status: &Status) -> &str {
-    match status.code() {
-        tonic::Code::Unimplemented => {
+pub fn why(error: &Error) -> &str {
+    match error.kind() {
+        ErrorKind::Unsupported => {
             "the node's agent or VMM is too old for this request; upgrade the node"
         }
-        _ => status.message(),
+        _ => error.message(),
     }
 }
 
@@ -227,43 +240,41 @@ pub fn storage(state: &State) -> String {
     cluster.map(|cluster| cluster.storage.display().to_string()).unwrap_or_default()
 }
 
-/// Classifies a status code as `agent.proto` specifies.
-pub fn kind(code: Code) -> Kind {
+/// Classifies a kind of error as `agent.proto` specifies.
+pub fn kind(code: ErrorKind) -> Kind {
     match code {
-        Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Unknown => {
-            Kind::Silent
-        }
-        Code::Aborted => Kind::NeverRan,
-        Code::DataLoss | Code::InvalidArgument => Kind::Unfit,
+        ErrorKind::Unavailable
+        | ErrorKind::TimedOut
+        | ErrorKind::Cancelled
+        | ErrorKind::Unknown => Kind::Silent,
+        ErrorKind::Aborted => Kind::NeverRan,
+        ErrorKind::Damaged | ErrorKind::Invalid => Kind::Unfit,
         _ => Kind::Refused,
     }
 }
 
 /// Runs `work` on one online node after another until it succeeds. `work` must be idempotent.
-pub async fn on_any_node<T, F: Future<Output = Result<tonic::Response<T>, Status>>>(
+pub async fn on_any_node<T, F: Future<Output = Result<tonic::Response<T>, tonic::Status>>>(
     controller: &Controller,
     work: impl Fn(HostRecoveryClient<Channel>) -> F,
-) -> Result<T, Status> {
+) -> Result<T, Error> {
     let mut nodes: Vec<Node> =
         controller.state().nodes.values().filter(|node| node.is_online()).cloned().collect();
     nodes.sort_by_key(|node| node.storage_refusal().is_some());
-    let mut failure = Status::failed_precondition("no node is online");
+    let mut failure = Error::refused("no node is online");
     for node in nodes {
-        match work(recovery_client(controller, &node)?).await {
+        match work(recovery_client(controller, &node)?).await.map_err(Error::from) {
             Ok(reply) => return Ok(reply.into_inner()),
             // A full storage explains more than the error of a node that is tried later.
-            Err(_) if failure.code() == Code::ResourceExhausted => {}
-            Err(status) if status.code() == tonic::Code::Unimplemented => {
+            Err(_) if failure.kind() == ErrorKind::Exhausted => {}
+            Err(error) if error.kind() == ErrorKind::Unsupported => {
                 let text = format!("the agent of {} is too old; upgrade it", node.name);
-                failure = Status::failed_precondition(text);
+                failure = Error::refused(text);
             }
-            Err(status) => {
-                let is_full = status.code() == Code::ResourceExhausted;
-                let code = if is_full { status.code() } else { Code::FailedPrecondition };
-                failure = Status::new(
-                    code,
-                    format!("{}: {}", node.name, bellwether_member::reason_of(&status)),
-                );
+            Err(error) => {
+                let is_full = error.kind() == ErrorKind::Exhausted;
+                let code = if is_full { error.kind() } else { ErrorKind::Refused };
+                failure = Error::new(code, format!("{}: {}", node.name, error.reason()));
             }
         }
     }
@@ -273,7 +284,7 @@ pub async fn on_any_node<T, F: Future<Output = Result<tonic::Response<T>, Status
 pub fn recovery_client(
     controller: &Controller,
     node: &Node,
-) -> Result<HostRecoveryClient<Channel>, Status> {
-    let channel = controller.links.host(node, Use::Bulk).map_err(Status::unavailable)?;
+) -> Result<HostRecoveryClient<Channel>, Error> {
+    let channel = controller.links.host(node, Use::Bulk).map_err(Error::unavailable)?;
     Ok(HostRecoveryClient::new(channel).max_decoding_message_size(REPLY_BYTES_MAX))
 }

@@ -7,9 +7,10 @@ use std::sync::Arc;
 use bellwether_core::Actor;
 use bellwether_core::access::auth::Rights;
 use bellwether_types::hex;
-use tonic::Status;
 use x509_parser::prelude::{FromDer, X509Certificate};
 use x509_parser::time::ASN1Time;
+
+use crate::base::error::Error;
 
 /// The proof of identity that came with a request.
 #[derive(Clone, PartialEq, Eq)]
@@ -90,9 +91,9 @@ pub struct Caller {
 }
 
 impl Caller {
-    pub fn of<T>(request: &tonic::Request<T>) -> Result<&Self, Status> {
+    pub fn of<T>(request: &tonic::Request<T>) -> Result<&Self, Error> {
         let caller = request.extensions().get();
-        caller.ok_or_else(|| Status::internal("the request has not been authorised"))
+        caller.ok_or_else(|| Error::internal("the request has not been authorised"))
     }
 
     /// The caller's name, which `serve!` passes to a handler as its `by` argument. The text always parses as

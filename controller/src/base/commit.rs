@@ -1,33 +1,57 @@
-//! Commits changes, waits for them, and turns refusals into the statuses of the API.
+//! Commits changes, waits for them, and turns refusals into errors.
 
 use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bellwether_controller_steps::{Cause, Log};
+use bellwether_core::Vm;
 use bellwether_core::command::Change;
+use bellwether_core::vm::profile::ProfileChange;
 use bellwether_core::{Outcome, Rejection, RejectionKind, State, version};
-use bellwether_member::not_started;
 use bellwether_raft::{ConfirmedLeadership, ProposeError};
-use tonic::Status;
 
 use super::controller::Controller;
+use crate::base::error::{Error, not_started};
 
 /// Confirms with a quorum that this controller is still the leader. A partitioned leader does not know what the others
 /// have decided since, so its clients must try another controller.
-pub async fn confirm(controller: &Controller) -> Result<ConfirmedLeadership, Status> {
+pub async fn confirm(controller: &Controller) -> Result<ConfirmedLeadership, Error> {
     let confirmed = controller.raft.confirm_leadership().await;
     confirmed.map_err(|error| not_started(error.to_string()))
 }
 
 /// Refuses a request that needs users or the audit log while the cluster version is too low for them.
-pub fn require_access(controller: &Controller) -> Result<(), Status> {
+pub fn require_access(controller: &Controller) -> Result<(), Error> {
     version::require(&controller.state(), &controller.support(None), version::ACCESS)
         .map_err(refusal)
 }
 
-/// Commits a change, and converts a rejection or a failed proposal into a status.
-pub async fn commit(controller: &Controller, change: Change) -> Result<Outcome, Status> {
+/// Fails at cluster version 1, which has no catalog of volumes and networks. Call it before doing any work that the
+/// catalog would have to record.
+pub fn require_catalog(controller: &Controller) -> Result<(), Error> {
+    let support = controller.support(None);
+    version::require(&controller.state(), &support, version::CATALOG).map_err(refusal)
+}
+
+/// Fails with UNIMPLEMENTED below cluster version 3, as a leader of release 0.2 would. That error makes `bell` fall
+/// back to the older calls.
+pub fn require_tasks(controller: &Controller) -> Result<(), Error> {
+    let support = controller.support(None);
+    let required = version::require(&controller.state(), &support, version::TASKS);
+    required.map_err(|rejection| Error::unsupported(rejection.text))
+}
+
+pub async fn change_profile(
+    controller: &Controller,
+    vm: &Vm,
+    change: ProfileChange,
+) -> Result<(), Error> {
+    commit(controller, Change::Profile { vm: vm.id, change }).await.map(drop)
+}
+
+/// Commits a change, and converts a rejection or a failed proposal into an error.
+pub async fn commit(controller: &Controller, change: Change) -> Result<Outcome, Error> {
     match controller.propose(change).await {
         Ok(Outcome::Rejected(rejection)) => Err(rejected(&rejection)),
         Ok(outcome) => Ok(outcome),
@@ -35,29 +59,29 @@ pub async fn commit(controller: &Controller, change: Change) -> Result<Outcome, 
     }
 }
 
-/// Converts a rejection into a status. Unlike [`rejected`], it takes the rejection by value, which suits `map_err`.
-pub fn refusal(rejection: Rejection) -> Status {
+/// Converts a rejection into an error. Unlike [`rejected`], it takes the rejection by value, which suits `map_err`.
+pub fn refusal(rejection: Rejection) -> Error {
     rejected(&rejection)
 }
 
-pub fn rejected(rejection: &Rejection) -> Status {
+pub fn rejected(rejection: &Rejection) -> Error {
     let text = rejection.text.clone();
     match rejection.kind {
-        RejectionKind::NotFound => Status::not_found(text),
-        RejectionKind::AlreadyExists => Status::already_exists(text),
-        RejectionKind::Conflict => Status::failed_precondition(text),
-        RejectionKind::Invalid => Status::invalid_argument(text),
-        RejectionKind::Denied => Status::permission_denied(text),
+        RejectionKind::NotFound => Error::not_found(text),
+        RejectionKind::AlreadyExists => Error::already_exists(text),
+        RejectionKind::Conflict => Error::refused(text),
+        RejectionKind::Invalid => Error::invalid(text),
+        RejectionKind::Denied => Error::denied(text),
     }
 }
 
-pub fn not_proposed(controller: &Controller, error: &ProposeError) -> Status {
+pub fn not_proposed(controller: &Controller, error: &ProposeError) -> Error {
     match error {
         ProposeError::NotLeader { .. } => not_started("the leader has just changed"),
         ProposeError::OutcomeUnknown { .. } | ProposeError::Fatal(_) => {
-            Status::unknown(format!("{error}; check the current state before retrying"))
+            Error::unknown(format!("{error}; check the current state before retrying"))
         }
-        ProposeError::TooLarge { .. } => Status::invalid_argument(error.to_string()),
+        ProposeError::TooLarge { .. } => Error::invalid(error.to_string()),
         ProposeError::NeedsVersion(needed) => {
             match version::require(&controller.state(), &controller.support(None), *needed) {
                 Ok(()) => not_started("the cluster version has just been raised"),
@@ -71,7 +95,7 @@ pub fn not_proposed(controller: &Controller, error: &ProposeError) -> Status {
 pub async fn until<T>(
     controller: &Controller,
     mut test: impl FnMut(&State) -> Option<T>,
-) -> Result<T, Status> {
+) -> Result<T, Error> {
     let mut states = controller.raft.watch_state();
     loop {
         if let Some(found) = test(&controller.state()) {
@@ -81,8 +105,8 @@ pub async fn until<T>(
     }
 }
 
-fn stopping() -> Status {
-    Status::aborted("this controller is stopping")
+fn stopping() -> Error {
+    Error::aborted("this controller is stopping")
 }
 
 /// Adapts the controller to the interface used by the steps of disaster recovery and long-running tasks.
@@ -96,23 +120,23 @@ impl Leading {
 }
 
 impl Log for Leading {
-    type Error = Status;
+    type Error = Error;
 
-    fn error(cause: Cause, text: String) -> Status {
+    fn error(cause: Cause, text: String) -> Error {
         match cause {
-            Cause::Aborted => Status::aborted(text),
-            Cause::Refused => Status::failed_precondition(text),
+            Cause::Aborted => Error::aborted(text),
+            Cause::Refused => Error::refused(text),
             Cause::NotStarted => not_started(text),
-            Cause::Invalid => Status::invalid_argument(text),
-            Cause::TimedOut => Status::deadline_exceeded(text),
+            Cause::Invalid => Error::invalid(text),
+            Cause::TimedOut => Error::timed_out(text),
         }
     }
 
-    fn rejected(rejection: Rejection) -> Status {
+    fn rejected(rejection: Rejection) -> Error {
         refusal(rejection)
     }
 
-    fn text(error: &Status) -> &str {
+    fn text(error: &Error) -> &str {
         error.message()
     }
 
@@ -128,13 +152,13 @@ impl Log for Leading {
         self.0.state()
     }
 
-    fn changed(&self) -> impl Future<Output = Result<(), Status>> + use<> {
+    fn changed(&self) -> impl Future<Output = Result<(), Error>> + use<> {
         let mut states = self.0.raft.watch_state();
         states.mark_unchanged();
         async move { states.changed().await.map_err(|_| stopping()) }
     }
 
-    async fn propose(&self, change: Change) -> Result<Outcome, Status> {
+    async fn propose(&self, change: Change) -> Result<Outcome, Error> {
         self.0.propose(change).await.map_err(|error| not_proposed(&self.0, &error))
     }
 

@@ -5,7 +5,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::marker::PhantomData;
 use std::ops::Deref;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bellwether_core::command::Change;
 use bellwether_core::observe::NodeReport;
@@ -17,6 +17,7 @@ use bellwether_pki::{CaPin, IdentityFiles};
 use bellwether_proxy::ProxySettings;
 use bellwether_raft::{ProposeError, RaftHandle};
 use bellwether_types::{MemberRole, NodeId, TaskId, WatchdogTiming};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -169,7 +170,7 @@ impl Controller {
 
     /// The agents' latest reports to this controller. The lock is never held across an await.
     pub fn observed(&self) -> MutexGuard<'_, Observed> {
-        self.observed.lock().unwrap_or_else(PoisonError::into_inner)
+        self.observed.lock()
     }
 
     /// Updates the observations and wakes the waiters.

@@ -6,7 +6,6 @@ use std::time::Duration;
 use bellwether_core::command::Change;
 use bellwether_core::storage::catalog::{CatalogChange, Storage};
 use bellwether_core::{Node, Outcome, State};
-use bellwether_member::reason_of;
 use bellwether_proto::v1;
 use bellwether_proto::v1::host_checkpoints_client::HostCheckpointsClient;
 use bellwether_proto::v1::host_files_client::HostFilesClient;
@@ -14,12 +13,12 @@ use bellwether_proto::v1::host_keys_client::HostKeysClient;
 use bellwether_types::capability::{RESUMABLE_FILES, VOLUMES};
 use bellwether_types::vm::Spec;
 use tonic::transport::Channel;
-use tonic::{Code, Status};
 
 use super::agents::within;
 use super::commit::commit;
 use super::controller::Controller;
 use super::links::Use;
+use crate::base::error::{Error, ErrorKind};
 
 /// The timeout of a storage check. It is longer than the agent's own timeout, so that the agent's more specific error
 /// arrives first.
@@ -39,9 +38,8 @@ pub struct Worker {
 }
 
 impl Worker {
-    pub fn on(controller: &Controller, node: &Node) -> Result<Self, Status> {
-        let channel =
-            controller.links.host(node, Use::Bulk).map_err(Status::failed_precondition)?;
+    pub fn on(controller: &Controller, node: &Node) -> Result<Self, Error> {
+        let channel = controller.links.host(node, Use::Bulk).map_err(Error::refused)?;
         Ok(Self {
             node: node.name.clone(),
             client: HostFilesClient::new(channel.clone()),
@@ -55,7 +53,7 @@ impl Worker {
         controller: &Controller,
         storage: &Storage,
         vm: Option<&Spec>,
-    ) -> Result<Self, Status> {
+    ) -> Result<Self, Error> {
         let mut nodes = workers(&controller.state());
         nodes.retain(|node| vm.is_none_or(|spec| spec.may_run_on(node.id)));
         // A node of an earlier release knows no thin checkpoints.
@@ -65,25 +63,25 @@ impl Worker {
             let worker = Self::on(controller, node)?;
             match worker.check(storage).await {
                 Ok(_) => return Ok(worker),
-                Err(status) => failure = worker.failed(&status),
+                Err(error) => failure = worker.failed(&error),
             }
         }
         Err(failure)
     }
 
-    pub async fn check(&self, storage: &Storage) -> Result<v1::StorageSpace, Status> {
+    pub async fn check(&self, storage: &Storage) -> Result<v1::StorageSpace, Error> {
         let request = within(CHECK_TIMEOUT, storage_ref(storage));
         Ok(self.client.clone().check_storage(request).await?.into_inner())
     }
 
     /// Converts a node's error into the reply to an operator. The reply must not look like a failure of this
     /// controller, or the client would try another controller.
-    pub fn failed(&self, status: &Status) -> Status {
-        let code = match status.code() {
-            code @ (Code::ResourceExhausted | Code::InvalidArgument) => code,
-            _ => Code::FailedPrecondition,
+    pub fn failed(&self, error: &Error) -> Error {
+        let code = match error.kind() {
+            code @ (ErrorKind::Exhausted | ErrorKind::Invalid) => code,
+            _ => ErrorKind::Refused,
         };
-        Status::new(code, format!("{}: {}", self.node, reason_of(status)))
+        Error::new(code, format!("{}: {}", self.node, error.reason()))
     }
 }
 
@@ -104,8 +102,8 @@ pub fn can_resume(state: &State) -> bool {
     !state.nodes.values().any(is_older)
 }
 
-pub fn no_worker() -> Status {
-    Status::failed_precondition(
+pub fn no_worker() -> Error {
+    Error::refused(
         "this needs an online node of the current release; see `bell node list` and `bell cluster status`",
     )
 }
@@ -127,13 +125,13 @@ pub fn staged_path(disk: &str) -> String {
 }
 
 /// Commits a change of the catalog.
-pub async fn change(controller: &Controller, change: CatalogChange) -> Result<Outcome, Status> {
+pub async fn change(controller: &Controller, change: CatalogChange) -> Result<Outcome, Error> {
     commit(controller, Change::Catalog(change)).await
 }
 
 /// Marks a volume as deleted, removes its file, and then removes the volume from the catalog. The leader later retries
 /// any step that fails after the first commit.
-pub async fn delete_volume(controller: &Controller, path: &str) -> Result<(), Status> {
+pub async fn delete_volume(controller: &Controller, path: &str) -> Result<(), Error> {
     change(controller, CatalogChange::DeleteVolume { path: path.into() }).await?;
     if let Err(status) = remove_file(controller, path).await {
         tracing::warn!(path, error = status.message(), "cannot remove a deleted volume's file yet");
@@ -142,7 +140,7 @@ pub async fn delete_volume(controller: &Controller, path: &str) -> Result<(), St
 }
 
 /// Removes the file of a deleted volume, and forgets the volume.
-pub async fn remove_file(controller: &Controller, path: &str) -> Result<(), Status> {
+pub async fn remove_file(controller: &Controller, path: &str) -> Result<(), Error> {
     let (file, storage) = {
         let state = controller.state();
         let Some(volume) = state.volume_at(Path::new(path)) else { return Ok(()) };

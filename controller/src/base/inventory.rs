@@ -2,11 +2,12 @@
 //! leader asks the nodes again, and cleans up after the previous leader's requests.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bellwether_core::Vm;
 use bellwether_proto::v1;
 use bellwether_types::{Epoch, NodeId, VmId};
+use parking_lot::{Mutex, MutexGuard};
 
 #[derive(Default)]
 pub struct Known {
@@ -39,7 +40,7 @@ pub struct Hold {
 impl Inventory {
     /// The lock is never held across an await.
     pub fn lock(&self) -> MutexGuard<'_, Known> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Marks the volume or checkpoint `key` as in use. Returns `None` if another request is already using it.

@@ -2,9 +2,9 @@
 
 use bellwether_core::Member;
 use bellwether_raft::{ControllerNode, RaftHandle};
-use tonic::Status;
 
 use super::controller::Controller;
+use crate::base::error::Error;
 
 /// Transfers the leadership to the voter with the most complete log, so that the cluster need not wait for an election
 /// timeout when the leader stops or leaves. The leader stops or leaves even if the transfer fails.
@@ -43,13 +43,13 @@ pub fn controller_node(member: &Member) -> ControllerNode {
 /// same work.
 pub async fn while_leading<T>(
     controller: &Controller,
-    work: impl Future<Output = Result<T, Status>>,
-) -> Result<T, Status> {
+    work: impl Future<Output = Result<T, Error>>,
+) -> Result<T, Error> {
     let mut status = controller.raft.watch_status();
     let term = status.current().term;
     tokio::select! {
         result = work => result,
-        _ = status.wait_for(|now| !now.is_leader() || now.term != term) => Err(Status::aborted(
+        _ = status.wait_for(|now| !now.is_leader() || now.term != term) => Err(Error::aborted(
             "the work was interrupted by a change of leader; check what it has done, and repeat the command",
         )),
     }

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bellwether_core::Node;
@@ -15,6 +15,7 @@ use bellwether_pki::{
 };
 use bellwether_proto::v1::agent_client::AgentClient;
 use bellwether_raft::{ConnectError, ControllerNode};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::transport::Channel;
 
@@ -57,12 +58,12 @@ impl Links {
     }
 
     pub fn note_announced(&self, controller: u64, address: IpAddr) {
-        let mut announced = self.announced.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut announced = self.announced.lock();
         announced.insert(controller, (address, Instant::now()));
     }
 
     pub fn announced(&self, controller: u64) -> Option<IpAddr> {
-        let announced = self.announced.lock().unwrap_or_else(PoisonError::into_inner);
+        let announced = self.announced.lock();
         announced.get(&controller).filter(|(_, at)| at.elapsed() < ANNOUNCEMENT_TTL).map(|it| it.0)
     }
 
@@ -71,7 +72,7 @@ impl Links {
     }
 
     fn channel(&self, server: ServerIdentity, addr: SocketAddr, usage: Use) -> Channel {
-        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.open.lock();
         // New calls use the new certificate, so that retiring the old CA does not interrupt them.
         let tls = self.tls.current();
         if !Arc::ptr_eq(&tls, &open.tls) {

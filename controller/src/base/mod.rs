@@ -5,6 +5,7 @@ pub mod caller;
 pub mod clock;
 pub mod commit;
 pub mod controller;
+pub mod error;
 pub mod files;
 pub mod inventory;
 pub mod jobs;
@@ -16,10 +17,3 @@ pub mod parts;
 pub mod rpc;
 pub mod view;
 pub mod wire;
-
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
-/// Locks a mutex, ignoring poisoning. The guard is never held across an await.
-pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}

@@ -1,18 +1,59 @@
 //! Implements a gRPC service from a table of its RPCs, so that each needs one line and one handler.
 
 use std::pin::Pin;
-use std::time::Duration;
+use std::task::{Context, Poll};
 
-use bellwether_schema::{CODE_HEADER, REMEDY_HEADER};
-use futures::Stream;
-use tonic::Status;
-use tonic::metadata::AsciiMetadataValue;
+use futures::{Stream, StreamExt};
+use tonic::{Status, Streaming};
+
+use super::error::Error;
 
 /// The reply of a streaming RPC.
-pub type BoxStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send + 'static>>;
+pub type BoxStream<T> = Pin<Box<dyn Stream<Item = Result<T, Error>> + Send + 'static>>;
+
+/// A handler's stream as gRPC sends it. Only the tables of services name this type.
+pub struct Replies<T>(BoxStream<T>);
+
+impl<T> From<BoxStream<T>> for Replies<T> {
+    fn from(stream: BoxStream<T>) -> Self {
+        Self(stream)
+    }
+}
+
+impl<T> Stream for Replies<T> {
+    type Item = Result<T, Status>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.0.poll_next_unpin(context).map_err(Status::from)
+    }
+}
+
+/// The messages that a client, an agent or another site streams to this controller.
+pub struct Incoming<T>(Streaming<T>);
+
+impl<T> Incoming<T> {
+    /// The next message, or `None` at the end of the stream.
+    pub async fn message(&mut self) -> Result<Option<T>, Error> {
+        Ok(self.0.message().await?)
+    }
+}
+
+impl<T> From<Streaming<T>> for Incoming<T> {
+    fn from(stream: Streaming<T>) -> Self {
+        Self(stream)
+    }
+}
+
+impl<T> Stream for Incoming<T> {
+    type Item = Result<T, Error>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.0.poll_next_unpin(context).map_err(Error::from)
+    }
+}
 
 /// Implements a gRPC service. Each RPC is served by the inherent `async fn` of the same name, which takes the request
-/// message and returns the reply or a status. If the RPC is declared as `fn rpc(Request, by)`, that function also gets
+/// message and returns the reply or an error. If the RPC is declared as `fn rpc(Request, by)`, that function also gets
 /// the caller's name. If it is declared as `fn rpc(Request, caller)`, the function gets the
 /// [`Caller`](crate::base::caller::Caller).
 macro_rules! serve {
@@ -31,29 +72,11 @@ macro_rules! serve {
                 request: tonic::Request<$request>,
             ) -> Result<tonic::Response<$reply>, tonic::Status> {
                 $(let $by = $crate::base::caller::Caller::of(&request)?.$by();)?
-                $api::$rpc(self, request.into_inner() $(, $by)?).await.map(tonic::Response::new)
+                let reply = $api::$rpc(self, request.into_inner().into() $(, $by)?).await?;
+                Ok(tonic::Response::new(reply.into()))
             })*
         }
     };
 }
 
 pub(crate) use serve;
-
-/// Refuses a request with these problems, joined by semicolons. Unless an error has an explicit remedy, clients show
-/// the text after its first semicolon as the remedy. So an error with several problems gets a generic one.
-pub fn invalid(problems: &[String]) -> Status {
-    let mut status = Status::invalid_argument(problems.join("; "));
-    if problems.len() > 1 {
-        let remedy = AsciiMetadataValue::from_static("correct each of these problems");
-        status.metadata_mut().insert(REMEDY_HEADER, remedy);
-    }
-    status
-}
-
-pub fn rate_limited(cause: &str, wait: Duration) -> Status {
-    let seconds = wait.as_secs() + u64::from(wait.subsec_nanos() > 0);
-    let mut status = Status::resource_exhausted(format!("{cause}; try again in {seconds} s"));
-    status.metadata_mut().insert(CODE_HEADER, AsciiMetadataValue::from_static("rate_limited"));
-    status.metadata_mut().insert("retry-after", AsciiMetadataValue::from(seconds));
-    status
-}

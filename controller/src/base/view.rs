@@ -137,7 +137,7 @@ fn held_up(state: &State, node: &Node) -> String {
     stuck.unwrap_or_else(|| "its VMs are migrating to other nodes".into())
 }
 
-/// The API view of a VM, without its profile (such as tags and guest settings). `AdminApi::describe` adds the profile.
+/// The API view of a VM, without its profile (such as tags and guest settings). `describe_vm` adds the profile.
 pub fn vm(state: &State, vm: &Vm, report: Option<&VmReport>) -> v1::Vm {
     let (seen, reason) = state_by_report(state, vm, report.map(state_and_reason));
     let is_up = matches!(seen, VmState::Running | VmState::Paused);

@@ -21,11 +21,11 @@ use bellwether_types::{ClusterId, MemberRole, NodeId};
 use futures::{StreamExt, stream};
 use tokio::time::{Instant, timeout};
 use tonic::transport::Channel;
-use tonic::{Code, Status};
 
 use super::{NO_CA_KEY, five_years};
 use crate::base::commit::confirm;
 use crate::base::controller::Controller;
+use crate::base::error::{Error, ErrorKind};
 use crate::base::leadership::controller_node;
 use crate::base::links::Use;
 use crate::base::pace::Changes;
@@ -117,17 +117,17 @@ impl Schedule {
         let is_rotating = self.stage.is_some_and(|(_, phase)| phase != RotationPhase::Ready);
         let mut done = Vec::new();
         for (member, result) in results {
-            let code = result.as_ref().err().and_then(|it| it.downcast_ref()).map(Status::code);
+            let code = result.as_ref().err().and_then(kind_of);
             let pause = match &result {
                 Err(_) if is_rotating => ROTATION_RETRY_INTERVAL,
                 // A member that runs the first release lacks this RPC, so an operator has to renew its certificate.
-                Err(_) if code != Some(Code::Unimplemented) => RETRY_INTERVAL,
+                Err(_) if code != Some(ErrorKind::Unsupported) => RETRY_INTERVAL,
                 _ => CHECK_INTERVAL,
             };
             self.next.insert(member, Instant::now() + pause);
             match result {
                 Ok(()) => done.push(member),
-                Err(error) if code == Some(Code::FailedPrecondition) => {
+                Err(error) if code == Some(ErrorKind::Refused) => {
                     let error = format!("{error:#}");
                     if self.problems.insert(member, error.clone()).as_ref() != Some(&error) {
                         tracing::warn!(role = %member.0, node_id = member.1, error, "cannot replace a certificate");
@@ -139,6 +139,14 @@ impl Schedule {
             }
         }
         done
+    }
+}
+
+/// The kind of a member's or this controller's error, if it has one.
+fn kind_of(error: &anyhow::Error) -> Option<ErrorKind> {
+    match error.downcast_ref::<tonic::Status>() {
+        Some(status) => Some(status.code().into()),
+        None => error.downcast_ref().map(Error::kind),
     }
 }
 
@@ -178,10 +186,10 @@ async fn check(
 
 /// Checks that a certificate is the member's own. Otherwise an agent could have any certificate of the old CA reissued
 /// by the new one.
-fn require_own((role, id): MemberId, cluster: ClusterId, certificate: &str) -> Result<(), Status> {
+fn require_own((role, id): MemberId, cluster: ClusterId, certificate: &str) -> Result<(), Error> {
     match identity_of(certificate, cluster) {
         Ok(named) if named.role == Role::from(role) && named.id == id => Ok(()),
-        _ => Err(Status::failed_precondition("it has shown a certificate that is not its own")),
+        _ => Err(Error::refused("it has shown a certificate that is not its own")),
     }
 }
 
@@ -220,7 +228,7 @@ fn replacement(
     };
     let old = &in_use.certificate;
     let present = trusted.signer_of(old).or_else(|| files.trusted().signer_of(old));
-    let present = present.ok_or_else(|| Status::failed_precondition(NO_CA_KEY))?;
+    let present = present.ok_or_else(|| Error::refused(NO_CA_KEY))?;
     let wanted = issuer.and_then(|pin| trusted.signer(pin));
     let signer = wanted.as_ref().unwrap_or(&present);
     let is_due = signer.pin() != present.pin()

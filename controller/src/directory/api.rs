@@ -4,18 +4,18 @@ use std::sync::Arc;
 
 use bellwether_core::access::directories::{Directory, DirectoryChange, Source};
 use bellwether_core::command::Change;
-use bellwether_outbound::Error;
+use bellwether_outbound::Error as OutboundError;
 use bellwether_outbound::ldap::{self, Account};
 use bellwether_outbound::oidc::{Provider, stable_user_claim};
 use bellwether_proto::v1;
 use bellwether_proto::v1::directories_server::{Directories, DirectoriesServer};
 use bellwether_proxy::ProxySettings;
-use tonic::Status;
 use tonic::service::Routes;
 
 use super::{DirectoryUser, convert};
 use crate::base::commit::{commit, refusal};
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 use crate::base::rpc::serve;
 use crate::notify::outbound_status;
 
@@ -41,14 +41,14 @@ impl DirectoriesApi {
     async fn list_directories(
         &self,
         _: v1::ListDirectoriesRequest,
-    ) -> Result<v1::ListDirectoriesReply, Status> {
+    ) -> Result<v1::ListDirectoriesReply, Error> {
         let state = self.controller.state();
         let directories =
             state.directories.all.iter().map(|(name, it)| convert::shown(name, it)).collect();
         Ok(v1::ListDirectoriesReply { directories })
     }
 
-    async fn set_directory(&self, request: v1::Directory) -> Result<v1::Directory, Status> {
+    async fn set_directory(&self, request: v1::Directory) -> Result<v1::Directory, Error> {
         let name = request.name.clone();
         let mut directory = convert::stored(request)?;
         let old = self.controller.state().directories.all.get(&name).cloned();
@@ -64,7 +64,7 @@ impl DirectoriesApi {
         Ok(shown)
     }
 
-    async fn delete_directory(&self, request: v1::DirectoryRequest) -> Result<v1::Done, Status> {
+    async fn delete_directory(&self, request: v1::DirectoryRequest) -> Result<v1::Done, Error> {
         commit(&self.controller, Change::Directory(DirectoryChange::Delete { name: request.name }))
             .await?;
         Ok(v1::Done {})
@@ -73,7 +73,7 @@ impl DirectoriesApi {
     async fn test_directory(
         &self,
         request: v1::TestDirectoryRequest,
-    ) -> Result<v1::DirectoryTest, Status> {
+    ) -> Result<v1::DirectoryTest, Error> {
         let directory =
             self.controller.state().directories.get(&request.name).cloned().map_err(refusal)?;
         let user =
@@ -105,7 +105,11 @@ fn choose_user_claim(new: &mut Directory, old: Option<&Directory>) {
 }
 
 /// Connects to a directory, and looks up `user` unless that is empty.
-async fn probe(directory: &Directory, proxy: &ProxySettings, user: &str) -> Result<Account, Error> {
+async fn probe(
+    directory: &Directory,
+    proxy: &ProxySettings,
+    user: &str,
+) -> Result<Account, OutboundError> {
     match &directory.source {
         Source::Ldap(settings) => {
             ldap::test(&convert::ldap(settings), &directory.ca_pem, user).await
@@ -114,9 +118,9 @@ async fn probe(directory: &Directory, proxy: &ProxySettings, user: &str) -> Resu
             Provider::new(convert::oidc(settings), &directory.ca_pem, proxy)?.test().await?;
             Ok(Account { server: settings.issuer.clone(), ..Account::default() })
         }
-        Source::Oidc(_) => {
-            Err(Error::Invalid("OpenID Connect cannot look up users; test without a user".into()))
-        }
+        Source::Oidc(_) => Err(OutboundError::Invalid(
+            "OpenID Connect cannot look up users; test without a user".into(),
+        )),
     }
 }
 

@@ -4,9 +4,10 @@ use bellwether_core::access::directories::{
     Directory, LdapSettings, OidcSettings, ServerSecret, Source,
 };
 use bellwether_proto::v1;
-use tonic::Status;
 
-pub fn stored(request: v1::Directory) -> Result<Directory, Status> {
+use crate::base::error::Error;
+
+pub fn stored(request: v1::Directory) -> Result<Directory, Error> {
     let source = match (request.ldap, request.oidc) {
         (Some(it), None) => Source::Ldap(LdapSettings {
             urls: it.urls,
@@ -27,7 +28,7 @@ pub fn stored(request: v1::Directory) -> Result<Directory, Status> {
             user_claim: it.user_claim,
             groups_claim: it.groups_claim,
         }),
-        _ => return Err(Status::invalid_argument("set either `ldap` or `oidc`")),
+        _ => return Err(Error::invalid("set either `ldap` or `oidc`")),
     };
     Ok(Directory { source, ca_pem: request.ca_pem })
 }

@@ -1,15 +1,16 @@
 //! Finds the account that a Windows logon name stands for: `DOMAIN\user` or `user@domain`.
 
 use bellwether_core::access::directories::{Directories, Source};
-use bellwether_outbound::{Error, ldap};
+use bellwether_outbound::Error as OutboundError;
+use bellwether_outbound::ldap;
 use bellwether_types::text::excerpt;
-use tonic::Status;
 
 use super::{Client, cannot_ask, convert};
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 
 /// Translates a logon name in lower case into `USER@DIRECTORY`. Any other name stays as it is.
-pub async fn account_name(controller: &Controller, name: &str) -> Result<String, Status> {
+pub async fn account_name(controller: &Controller, name: &str) -> Result<String, Error> {
     let chosen = directory_of(&controller.state().directories, name);
     if let Some((directory, logon_name)) = chosen
         && let Some(client) = Client::of(controller, &directory)?
@@ -19,7 +20,7 @@ pub async fn account_name(controller: &Controller, name: &str) -> Result<String,
         match ldap::login_name(&convert::ldap(settings), &client.directory.ca_pem, logon_name).await
         {
             Ok(user) => return Ok(format!("{user}@{directory}")),
-            Err(Error::Refused(_)) => {}
+            Err(OutboundError::Refused(_)) => {}
             Err(error) => return Err(cannot_ask(&directory, &error)),
         }
     }
@@ -31,7 +32,7 @@ pub async fn refuse_logon_name(
     controller: &Controller,
     name: &str,
     is_group: bool,
-) -> Result<(), Status> {
+) -> Result<(), Error> {
     let chosen = directory_of(&controller.state().directories, name);
     let Some((directory, logon_name)) = chosen else { return Ok(()) };
     let right = match logon_name.split_once('\\') {
@@ -42,7 +43,7 @@ pub async fn refuse_logon_name(
     };
     match right.filter(|right| *right != name && *right != format!("{name}@{directory}")) {
         None => Ok(()),
-        Some(right) => Err(Status::invalid_argument(format!(
+        Some(right) => Err(Error::invalid(format!(
             "`{}` is a Windows logon name, which works only for logging in; write `{}`",
             excerpt(name),
             excerpt(&right)

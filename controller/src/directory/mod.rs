@@ -9,19 +9,21 @@ mod convert;
 mod logon_name;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bellwether_core::access::auth::SUBJECT_BYTES_MAX;
 use bellwether_core::access::directories::{Directories, Directory, Source};
+use bellwether_outbound::Error as OutboundError;
+use bellwether_outbound::ldap;
 use bellwether_outbound::oidc::{Attempt, Provider, stable_user_claim};
-use bellwether_outbound::{Error, ldap};
 use bellwether_proto::v1;
 use bellwether_types::text::{excerpt, needs_escape};
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tonic::Status;
 
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 
 pub use self::accounts::{AccountStatus, account_status, is_searchable};
 pub use self::api::add_routes;
@@ -43,7 +45,7 @@ pub struct DirectoryUser {
 }
 
 impl DirectoryUser {
-    fn new(directory: &str, name: &str, groups: &[String]) -> Result<Self, Error> {
+    fn new(directory: &str, name: &str, groups: &[String]) -> Result<Self, OutboundError> {
         // Treat the Kelvin sign as special: lower-casing turns it into the letter k, which could produce another user's
         // name.
         let is_odd = |it: char| needs_escape(it) || it == '\u{212a}';
@@ -52,7 +54,8 @@ impl DirectoryUser {
             (!name.is_empty() && !name.contains(is_odd) && full.len() <= SUBJECT_BYTES_MAX)
                 .then_some(full)
         };
-        let unusable = || Error::Refused(format!("`{}` cannot be a user's name", excerpt(name)));
+        let unusable =
+            || OutboundError::Refused(format!("`{}` cannot be a user's name", excerpt(name)));
         let groups = groups.iter().filter_map(|group| qualified(group)).collect();
         Ok(Self { name: qualified(name).ok_or_else(unusable)?, groups, lacks_groups: false })
     }
@@ -71,12 +74,11 @@ struct Client {
 
 impl Client {
     /// The client for the directory's present settings, if there is such a directory.
-    fn of(controller: &Controller, name: &str) -> Result<Option<Arc<Self>>, Status> {
+    fn of(controller: &Controller, name: &str) -> Result<Option<Arc<Self>>, Error> {
         let Some(directory) = controller.state().directories.all.get(name).cloned() else {
             return Ok(None);
         };
-        let mut clients =
-            controller.part::<Clients>().0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut clients = controller.part::<Clients>().0.lock();
         if let Some(client) = clients.get(name).filter(|client| client.directory == directory) {
             return Ok(Some(Arc::clone(client)));
         }
@@ -94,10 +96,10 @@ impl Client {
         Ok(Some(client))
     }
 
-    async fn admit(&self) -> Result<OwnedSemaphorePermit, Status> {
+    async fn admit(&self) -> Result<OwnedSemaphorePermit, Error> {
         match tokio::time::timeout(QUEUE_TIMEOUT, Arc::clone(&self.logins).acquire_owned()).await {
             Ok(Ok(permit)) => Ok(permit),
-            _ => Err(Status::resource_exhausted(
+            _ => Err(Error::exhausted(
                 "too many logins are waiting for this directory; try again soon",
             )),
         }
@@ -110,7 +112,7 @@ pub async fn check_password(
     directory: &str,
     user: &str,
     password: &str,
-) -> Result<Option<DirectoryUser>, Status> {
+) -> Result<Option<DirectoryUser>, Error> {
     let Some(client) = Client::of(controller, directory)? else { return Ok(None) };
     let Source::Ldap(settings) = &client.directory.source else { return Ok(None) };
     let _permit = client.admit().await?;
@@ -119,7 +121,7 @@ pub async fn check_password(
     match account.and_then(|account| DirectoryUser::new(directory, &account.name, &account.groups))
     {
         Ok(person) => Ok(Some(person)),
-        Err(Error::Refused(_)) => Ok(None),
+        Err(OutboundError::Refused(_)) => Ok(None),
         Err(error) => Err(cannot_ask(directory, &error)),
     }
 }
@@ -127,11 +129,11 @@ pub async fn check_password(
 pub async fn begin_oidc(
     controller: &Arc<Controller>,
     request: v1::BeginOidcLoginRequest,
-) -> Result<v1::OidcRedirect, Status> {
+) -> Result<v1::OidcRedirect, Error> {
     let (name, client) = (request.name.as_str(), Client::of(controller, &request.name)?);
     let provider =
         client.as_ref().and_then(|it| it.provider.as_ref()).ok_or_else(|| no_provider(name))?;
-    let key = controller.state_key().map_err(Status::failed_precondition)?;
+    let key = controller.state_key().map_err(Error::refused)?;
     let begun = provider.begin(name, &request.redirect_url).await;
     let (url, attempt) = begun.map_err(|error| oidc_status(name, error))?;
     let attempt = attempt
@@ -143,8 +145,8 @@ pub async fn begin_oidc(
 pub async fn finish_oidc(
     controller: &Arc<Controller>,
     request: &v1::FinishOidcLoginRequest,
-) -> Result<DirectoryUser, Status> {
-    let key = controller.state_key().map_err(Status::failed_precondition)?;
+) -> Result<DirectoryUser, Error> {
+    let key = controller.state_key().map_err(Error::refused)?;
     let attempt =
         Attempt::open(&request.attempt, &request.state, &key, crate::base::clock::wall_ms());
     let attempt = attempt.map_err(|error| oidc_status("", error))?;
@@ -175,24 +177,24 @@ pub fn unstable_names(directories: &Directories) -> Vec<String> {
     directories.all.iter().filter_map(warning).collect()
 }
 
-fn no_provider(name: &str) -> Status {
+fn no_provider(name: &str) -> Error {
     let name = excerpt(name);
-    Status::not_found(format!(
+    Error::not_found(format!(
         "there is no OpenID Connect provider `{name}`; choose another way to log in"
     ))
 }
 
-fn oidc_status(directory: &str, error: Error) -> Status {
+fn oidc_status(directory: &str, error: OutboundError) -> Error {
     match error {
-        Error::Invalid(text) => Status::invalid_argument(text),
-        Error::Refused(text) => Status::unauthenticated(format!("{text}; log in again")),
-        Error::Failed(_) => cannot_ask(directory, &error),
+        OutboundError::Invalid(text) => Error::invalid(text),
+        OutboundError::Refused(text) => Error::unauthenticated(format!("{text}; log in again")),
+        OutboundError::Failed(_) => cannot_ask(directory, &error),
     }
 }
 
-fn cannot_ask(directory: &str, error: &Error) -> Status {
+fn cannot_ask(directory: &str, error: &OutboundError) -> Error {
     tracing::warn!(directory, %error, "a login failed because of the directory");
-    Status::failed_precondition(format!(
+    Error::refused(format!(
         "directory {directory} cannot be reached or is not set up correctly; log in as a local user, and run \
          `bell directory test {directory}`"
     ))

@@ -25,20 +25,20 @@ use bellwether_core::Outcome;
 use bellwether_core::command::Change;
 use bellwether_core::dr::{DrChange, Replication};
 use bellwether_proto::v1;
-use tonic::Status;
 
 use crate::base::commit::{commit, refusal};
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 use crate::tasks::Task;
 pub use duties::run_loops;
 pub use readiness::{failover_readiness, refresh_readiness};
 
-pub async fn change(controller: &Controller, change: DrChange) -> Result<Outcome, Status> {
+pub async fn change(controller: &Controller, change: DrChange) -> Result<Outcome, Error> {
     commit(controller, Change::Dr(change)).await
 }
 
 /// Finds a replication by its ID, or by any name that `ReplicationRequest` accepts.
-pub fn find(controller: &Controller, name: &str) -> Result<Replication, Status> {
+pub fn find(controller: &Controller, name: &str) -> Result<Replication, Error> {
     controller.state().find_replication(name).cloned().map_err(refusal)
 }
 

@@ -8,12 +8,12 @@ use bellwether_core::dr::{DrChange, Encoded, PeerView, Prepared, ReplicaVm, Repl
 use bellwether_proto::v1;
 use bellwether_types::{ClusterId, VmId};
 use tokio::sync::OwnedRwLockReadGuard;
-use tonic::Status;
 
 use super::link::Links;
 use super::outgoing::{Outgoing, Pieces};
 use super::{incoming, link, outgoing};
 use crate::base::commit::Leading;
+use crate::base::error::Error;
 use crate::tasks::Progress;
 
 impl Site for Leading {
@@ -32,23 +32,23 @@ impl Site for Leading {
         self.0.part::<Outgoing>().last_switch(own)
     }
 
-    async fn create_replica(&self, own: &Replication) -> Result<(), Status> {
+    async fn create_replica(&self, own: &Replication) -> Result<(), Error> {
         outgoing::announce(&self.0, own).await
     }
 
-    async fn extend_replica(&self, own: &Replication) -> Result<Option<String>, Status> {
+    async fn extend_replica(&self, own: &Replication) -> Result<Option<String>, Error> {
         outgoing::offer_members(&self.0, own).await
     }
 
-    async fn drop_replica(&self, own: &Replication) -> Result<(), Status> {
+    async fn drop_replica(&self, own: &Replication) -> Result<(), Error> {
         outgoing::drop_replica(&self.0, own).await
     }
 
-    async fn stream(&self, own: &Replication) -> Result<DrChange, Status> {
+    async fn stream(&self, own: &Replication) -> Result<DrChange, Error> {
         outgoing::stream(&self.0, own).await
     }
 
-    async fn offer(&self, own: &Replication) -> Result<PeerView, Status> {
+    async fn offer(&self, own: &Replication) -> Result<PeerView, Error> {
         outgoing::offer(&self.0, own).await
     }
 
@@ -56,11 +56,11 @@ impl Site for Leading {
         &self,
         witness: ClusterId,
         claims: Vec<Claim>,
-    ) -> Result<Vec<Answer>, Status> {
+    ) -> Result<Vec<Answer>, Error> {
         link::ask_witness(&self.0, witness, claims).await
     }
 
-    async fn seed(&self, own: &Replication) -> Result<(), Status> {
+    async fn seed(&self, own: &Replication) -> Result<(), Error> {
         incoming::seed(&self.0, own).await
     }
 
@@ -74,19 +74,19 @@ impl Site for Leading {
         &self,
         own: &Replication,
         number: u64,
-    ) -> Result<(Encoded, BTreeMap<String, String>), Status> {
+    ) -> Result<(Encoded, BTreeMap<String, String>), Error> {
         incoming::promote(&self.0, own, number).await
     }
 
-    async fn install(&self, own: &Replication, vm: VmId) -> Result<(), Status> {
+    async fn install(&self, own: &Replication, vm: VmId) -> Result<(), Error> {
         incoming::install(&self.0, own, vm).await
     }
 
-    async fn demote(&self, own: &Replication) -> Result<BTreeMap<VmId, ReplicaVm>, Status> {
+    async fn demote(&self, own: &Replication) -> Result<BTreeMap<VmId, ReplicaVm>, Error> {
         incoming::demote(&self.0, own).await
     }
 
-    async fn remove_files(&self, own: &Replication) -> Result<(), Status> {
+    async fn remove_files(&self, own: &Replication) -> Result<(), Error> {
         incoming::remove_files(&self.0, own).await
     }
 
@@ -94,7 +94,7 @@ impl Site for Leading {
         incoming::objection(&self.0.state(), own, prepared)
     }
 
-    async fn discard_memory(&self, prepared: &Prepared) -> Result<(), Status> {
+    async fn discard_memory(&self, prepared: &Prepared) -> Result<(), Error> {
         incoming::discard_memory(&self.0, prepared).await
     }
 
@@ -102,7 +102,7 @@ impl Site for Leading {
         Arc::clone(&self.0.part::<Links>().mode).read_owned().await
     }
 
-    async fn fail_over(&self, own: &Replication, by: &str) -> Result<(), Status> {
+    async fn fail_over(&self, own: &Replication, by: &str) -> Result<(), Error> {
         let point = Some(v1::PointChoice { name: own.id.clone(), ..<_>::default() });
         // The owner's lease has ended, so refusing would not keep the VMs running there.
         let request = v1::FailoverRequest { point, force: true, ..<_>::default() };

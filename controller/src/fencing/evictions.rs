@@ -9,10 +9,10 @@ use bellwether_core::fencing::eviction::{Eviction, Watch};
 use bellwether_proto::v1;
 use bellwether_proto::v1::host_ceph_client::HostCephClient;
 use tokio::task::JoinSet;
-use tonic::Status;
 
 use crate::base::agents::within;
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 use crate::base::jobs::BackgroundJobs;
 use crate::base::links::Use;
 
@@ -52,20 +52,20 @@ async fn attempt(controller: Arc<Controller>, eviction: Eviction) {
             tracing::debug!(node_id, by, "not evicted from Ceph: the node writes to the storage");
         }
         Ok(reply) => commit(&controller, eviction.changes(&reply.evicted)).await,
-        Err(status) => {
-            tracing::warn!(node_id, by, reason = status.message(), "cannot evict from Ceph yet");
+        Err(error) => {
+            tracing::warn!(node_id, by, reason = error.message(), "cannot evict from Ceph yet");
         }
     }
     controller.observed().evictions.end(&eviction, controller.clock.now_ms());
 }
 
-async fn order(controller: &Controller, eviction: &Eviction) -> Result<v1::EvictReply, Status> {
+async fn order(controller: &Controller, eviction: &Eviction) -> Result<v1::EvictReply, Error> {
     // Confirm the leadership first: a partitioned leader sees nodes as lost although its successor can reach them.
     let confirmed = controller.raft.confirm_leadership().await;
-    confirmed.map_err(|error| Status::unavailable(error.to_string()))?;
+    confirmed.map_err(|error| Error::unavailable(error.to_string()))?;
     let by = controller.state().nodes.get(&eviction.by).cloned();
-    let by = by.ok_or_else(|| Status::not_found("the evicting node was removed"))?;
-    let channel = controller.links.host(&by, Use::Commands).map_err(Status::unavailable)?;
+    let by = by.ok_or_else(|| Error::not_found("the evicting node was removed"))?;
+    let channel = controller.links.host(&by, Use::Commands).map_err(Error::unavailable)?;
     let watch =
         eviction.watch.as_ref().map(|Watch { quiet_ms, vms, is_online }| v1::EvictionWatch {
             node: eviction.node.0,

@@ -17,10 +17,10 @@ use bellwether_core::{Node, Observed, State};
 use bellwether_proto::v1;
 use bellwether_types::capability::OWNER_FENCING;
 use bellwether_types::{BootId, FencingMethod, NodeId};
-use tonic::Status;
 use uuid::Uuid;
 
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 use crate::base::pace::Changes;
 use crate::storage::probe::within;
 
@@ -68,8 +68,8 @@ pub async fn run_probes(controller: Arc<Controller>) {
         };
         let found = run(&controller, &subject).await;
         let Subject { holder, storage_name, .. } = subject;
-        if let Err(status) = &found {
-            let (node, storage, reason) = (&holder.name, &storage_name, status.message());
+        if let Err(error) = &found {
+            let (node, storage, reason) = (&holder.name, &storage_name, error.message());
             tracing::debug!(node, storage, reason, "the ownership probe did not complete");
         }
         tried.retain(|(node, boot_id, _), _| *node != holder.id || *boot_id == holder.boot_id);
@@ -146,7 +146,7 @@ fn subject(
 pub async fn run(
     controller: &Controller,
     subject: &Subject,
-) -> Result<Option<v1::StorageFencing>, Status> {
+) -> Result<Option<v1::StorageFencing>, Error> {
     if subject.others.is_empty() {
         return Ok(None);
     }
@@ -155,7 +155,7 @@ pub async fn run(
         marker: subject.storage.marker.clone(),
         probe: Uuid::new_v4().to_string(),
     };
-    let mut holder = controller.links.agent(&subject.holder).map_err(Status::unavailable)?;
+    let mut holder = controller.links.agent(&subject.holder).map_err(Error::unavailable)?;
     within(holder.begin_owner_probe(probe.clone())).await?;
     let changed = change_owner(controller, &subject.others, &probe).await;
     let end = v1::EndOwnerProbeRequest { probe: Some(probe), changed: changed.clone().ok() };
@@ -170,19 +170,17 @@ async fn change_owner(
     controller: &Controller,
     others: &[Node],
     probe: &v1::OwnerProbeRequest,
-) -> Result<v1::ChangeProbeOwnerReply, Status> {
-    let mut best = Err(Status::unavailable("no other node is online"));
+) -> Result<v1::ChangeProbeOwnerReply, Error> {
+    let mut best = Err(Error::unavailable("no other node is online"));
     for other in others {
-        let mut agent = controller.links.agent(other).map_err(Status::unavailable)?;
+        let mut agent = controller.links.agent(other).map_err(Error::unavailable)?;
         match within(agent.change_probe_owner(probe.clone())).await.map(|it| it.into_inner()) {
             Ok(reply) if reply.problem.is_empty() => return Ok(reply),
             Ok(_) | Err(_) if best.is_ok() => {}
             Ok(reply) => best = Ok(reply),
-            Err(status) => {
-                best = Err(Status::new(
-                    status.code(),
-                    format!("{}: {}", other.name, status.message()),
-                ));
+            Err(error) => {
+                best =
+                    Err(Error::new(error.kind(), format!("{}: {}", other.name, error.message())));
             }
         }
     }

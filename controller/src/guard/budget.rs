@@ -2,17 +2,17 @@
 //! buckets are in the leader's memory; a new leader starts with full ones.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bellwether_core::access::auth::Permission;
 use bellwether_types::rate::Rate;
+use parking_lot::Mutex;
 use tonic::Status;
 
 use super::call::Call;
 use super::rights;
 use crate::base::caller::CallerKind;
-use crate::base::rpc::rate_limited;
+use crate::base::error::rate_limited;
 use crate::guard::Locks;
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
@@ -38,24 +38,20 @@ type Key = (Budget, String);
 pub struct Budgets(Mutex<HashMap<Key, Duration>>);
 
 impl Budgets {
-    fn lock(&self) -> MutexGuard<'_, HashMap<Key, Duration>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn check(&self, key: &Key, now_ms: u64) -> Result<(), Status> {
-        let full_at = self.lock().get(key).copied().unwrap_or_default();
+        let full_at = self.0.lock().get(key).copied().unwrap_or_default();
         let cause = match key.0 {
             Budget::OwnAccount => "too many changes of tokens and of the own account",
             Budget::Failures => "too many changes have failed",
         };
         match key.0.rate().wait(full_at, Duration::from_millis(now_ms)) {
             Duration::ZERO => Ok(()),
-            wait => Err(rate_limited(cause, wait)),
+            wait => Err(rate_limited(cause, wait).into()),
         }
     }
 
     fn charge(&self, key: Key, now_ms: u64) {
-        let (mut buckets, rate, now) = (self.lock(), key.0.rate(), Duration::from_millis(now_ms));
+        let (mut buckets, rate, now) = (self.0.lock(), key.0.rate(), Duration::from_millis(now_ms));
         buckets.retain(|_, full_at| *full_at > now);
         rate.charge(buckets.entry(key).or_default(), now, 1);
     }

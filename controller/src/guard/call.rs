@@ -126,7 +126,7 @@ impl Call {
 
     fn check_scope(&self) -> Result<(), Status> {
         let checked = scope::check(&self.controller, &self.caller, self.operation, &self.first);
-        checked.map_err(|status| self.refuse(status))
+        checked.map_err(|status| self.refuse(status.into()))
     }
 
     /// Decodes the first message. If it is longer than `bytes_max`, its lists and maps are skipped.

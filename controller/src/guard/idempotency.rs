@@ -10,13 +10,14 @@
 //! leader's memory.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bellwether_core::access::audit::{Key, KeyAnswer, KeyChange, REPLY_BYTES_MAX};
 use bellwether_schema::REPLAYED_HEADER;
 use bellwether_types::audit::Hash;
 use bellwether_types::text::shorten;
 use http::{HeaderMap, HeaderValue, Response};
+use parking_lot::{Mutex, MutexGuard};
 use sha2::{Digest, Sha256};
 use tonic::body::Body;
 use tonic::codegen::Bytes;
@@ -38,7 +39,7 @@ pub struct Running(Mutex<BTreeSet<Hash>>);
 
 impl Running {
     fn ids(&self) -> MutexGuard<'_, BTreeSet<Hash>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

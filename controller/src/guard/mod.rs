@@ -162,6 +162,7 @@ impl Guard {
             )),
             credential => {
                 identity::authenticate(&self.controller, credential.clone(), origin.address)
+                    .map_err(Status::from)
             }
         }
     }

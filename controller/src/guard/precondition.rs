@@ -4,11 +4,12 @@
 //! share the lock, so they never wait for each other.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bellwether_schema::{CODE_HEADER, Operation};
 use http::{HeaderMap, Request};
+use parking_lot::Mutex;
 use prost::Message;
 use prost_reflect::DynamicMessage;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -29,7 +30,7 @@ pub struct Resources(Mutex<BTreeMap<String, Weak<Semaphore>>>);
 
 impl Resources {
     fn lock_of(&self, resource: String) -> Arc<Semaphore> {
-        let mut locks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut locks = self.0.lock();
         locks.retain(|_, lock| lock.strong_count() > 0);
         let slot = locks.entry(resource).or_default();
         let lock = slot.upgrade().unwrap_or_else(|| Arc::new(Semaphore::new(SHARES as usize)));

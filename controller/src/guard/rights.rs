@@ -57,7 +57,7 @@ fn recheck(call: &Call) -> Result<(), Status> {
     check(&now, operation)?;
     if operation.audited {
         // Check the scope again, because the VM may have left the caller's pool.
-        return scope::check(controller, &now, operation, &call.first);
+        return scope::check(controller, &now, operation, &call.first).map_err(Status::from);
     }
     let mut lost = taken_away(&before.rights, &now.rights);
     match operation.read_only {

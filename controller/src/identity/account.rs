@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use bellwether_core::State;
 use bellwether_core::access::auth::{AuthChange, Permission, Rights, Secret};
 use bellwether_proto::v1;
-use tonic::Status;
 
 use super::authenticate::Holder;
 use super::secret::{key_of, random};
@@ -14,6 +13,7 @@ use crate::base::caller::{Caller, CallerKind, Credential};
 use crate::base::clock::wall_ms;
 use crate::base::commit::refusal;
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 use crate::base::view::grants_of;
 use crate::identity::Logins;
 
@@ -22,7 +22,7 @@ impl IdentityApi {
         &self,
         _: v1::SessionRequest,
         caller: Caller,
-    ) -> Result<v1::Session, Status> {
+    ) -> Result<v1::Session, Error> {
         let (controller, state) = (&self.controller, self.controller.state());
         if let Some(holder) = Holder::of(&state.auth, &caller, controller.clock.now_ms())? {
             return Ok(describe_holder(controller, &state, &holder));
@@ -38,12 +38,12 @@ impl IdentityApi {
         &self,
         _: v1::SessionRequest,
         caller: Caller,
-    ) -> Result<v1::Done, Status> {
+    ) -> Result<v1::Done, Error> {
         match &caller.credential {
             Credential::Bearer(secret) if caller.kind != CallerKind::Token => {
                 self.commit(AuthChange::EndSession { key: key_of(secret) }).await
             }
-            _ => Err(Status::failed_precondition(format!(
+            _ => Err(Error::refused(format!(
                 "a {0} has no session to end; to make it invalid, use `bell {0} revoke`",
                 caller.kind.as_str()
             ))),
@@ -54,7 +54,7 @@ impl IdentityApi {
         &self,
         request: v1::ChangePasswordRequest,
         caller: Caller,
-    ) -> Result<v1::Done, Status> {
+    ) -> Result<v1::Done, Error> {
         let key = local_session(&caller)?;
         self.check_own_password(&caller, &request.old_password).await?;
         let password = self.controller.part::<Logins>().hasher.hash(&request.new_password).await?;
@@ -65,7 +65,7 @@ impl IdentityApi {
         &self,
         request: v1::BeginTotpRequest,
         caller: Caller,
-    ) -> Result<v1::TotpSecret, Status> {
+    ) -> Result<v1::TotpSecret, Error> {
         let key = local_session(&caller)?;
         self.check_own_password(&caller, &request.password).await?;
         let secret = Secret(random::<{ totp::SECRET_BYTES }>()?.into());
@@ -78,14 +78,12 @@ impl IdentityApi {
         &self,
         request: v1::ConfirmTotpRequest,
         caller: Caller,
-    ) -> Result<v1::Done, Status> {
+    ) -> Result<v1::Done, Error> {
         let (controller, key) = (&self.controller, local_session(&caller)?);
         let pending =
             controller.state().auth.user(&caller.name).map_err(refusal)?.pending_totp.clone();
         let secret = pending.ok_or_else(|| {
-            Status::failed_precondition(
-                "no second factor is being set up; begin with `bell user totp`",
-            )
+            Error::refused("no second factor is being set up; begin with `bell user totp`")
         })?;
         let now_ms = controller.clock.now_ms();
         let attempt = controller.part::<Logins>().throttle.begin(
@@ -94,7 +92,7 @@ impl IdentityApi {
             now_ms,
         )?;
         let step = totp::matching_step(&secret, &request.code, wall_ms()).ok_or_else(|| {
-            Status::invalid_argument(
+            Error::invalid(
                 "the code is wrong; enter the current one, and check the clocks of the device and the controllers",
             )
         })?;
@@ -104,7 +102,7 @@ impl IdentityApi {
 
     /// Verifies the caller's password under the login rate limit, so that a stolen session is not a faster way to guess
     /// the password than a login.
-    async fn check_own_password(&self, caller: &Caller, password: &str) -> Result<(), Status> {
+    async fn check_own_password(&self, caller: &Caller, password: &str) -> Result<(), Error> {
         let (controller, logins) = (&self.controller, &self.controller.part::<Logins>());
         let stored = controller.state().auth.user(&caller.name).map_err(refusal)?.password.clone();
         let attempt =
@@ -112,9 +110,7 @@ impl IdentityApi {
         let is_right = logins.hasher.verify(password, Some(&stored)).await;
         if matches!(is_right, Ok(false)) {
             // Not UNAUTHENTICATED, which would tell the client that its session has ended.
-            return Err(Status::permission_denied(
-                "the current password is wrong; check it and try again",
-            ));
+            return Err(Error::denied("the current password is wrong; check it and try again"));
         }
         attempt.refund();
         is_right.map(drop)
@@ -122,10 +118,10 @@ impl IdentityApi {
 }
 
 /// The key of the caller's session, if they are a local user.
-fn local_session(caller: &Caller) -> Result<String, Status> {
+fn local_session(caller: &Caller) -> Result<String, Error> {
     match (&caller.credential, caller.kind) {
         (Credential::Bearer(secret), CallerKind::Local) => Ok(key_of(secret)),
-        _ => Err(Status::failed_precondition(
+        _ => Err(Error::refused(
             "only local users have a password and a second factor here; log in as one with `bell login`",
         )),
     }

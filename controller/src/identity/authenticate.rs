@@ -4,12 +4,12 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use bellwether_core::access::auth::{ApiToken, Auth, LoginMethod, Rights, Session};
-use tonic::Status;
 
 use super::certificates::note_in_background;
 use super::secret::{SESSION_PREFIX, key_of};
 use crate::base::caller::{Caller, CallerKind, Credential};
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 
 /// The session or token that a bearer secret identifies.
 pub(super) enum Holder<'a> {
@@ -18,12 +18,12 @@ pub(super) enum Holder<'a> {
 }
 
 impl<'a> Holder<'a> {
-    pub(super) fn find(auth: &'a Auth, secret: &str, now_ms: u64) -> Result<Self, Status> {
+    pub(super) fn find(auth: &'a Auth, secret: &str, now_ms: u64) -> Result<Self, Error> {
         let key = key_of(secret);
         if secret.starts_with(SESSION_PREFIX) {
             let session = auth.sessions.get(&key).filter(|session| session.expires_ms > now_ms);
             return session.map(Self::Session).ok_or_else(|| {
-                Status::unauthenticated(
+                Error::unauthenticated(
                     "the session has expired or was ended; log in again, in the console or with `bell login`",
                 )
             });
@@ -49,11 +49,11 @@ impl<'a> Holder<'a> {
                 _ => return Ok(Self::Token(token)),
             },
         };
-        Err(Status::unauthenticated(refusal))
+        Err(Error::unauthenticated(refusal))
     }
 
     /// Finds the caller's session or token. `None` if the caller authenticated in another way.
-    pub(super) fn of(auth: &'a Auth, caller: &Caller, now_ms: u64) -> Result<Option<Self>, Status> {
+    pub(super) fn of(auth: &'a Auth, caller: &Caller, now_ms: u64) -> Result<Option<Self>, Error> {
         match &caller.credential {
             Credential::Bearer(secret) => Self::find(auth, secret, now_ms).map(Some),
             Credential::Anonymous | Credential::Certificate(_) => Ok(None),
@@ -82,18 +82,18 @@ pub fn authenticate(
     controller: &Arc<Controller>,
     credential: Credential,
     address: IpAddr,
-) -> Result<Caller, Status> {
+) -> Result<Caller, Error> {
     let state = controller.state();
     let (name, kind, rights) = match &credential {
         Credential::Anonymous => ("anonymous".to_owned(), CallerKind::Anonymous, Rights::default()),
         Credential::Bearer(secret) => {
             let confirmed = state.check_token_confirmed(&key_of(secret));
-            confirmed.map_err(|refusal| Status::unauthenticated(refusal.text))?;
+            confirmed.map_err(|refusal| Error::unauthenticated(refusal.text))?;
             Holder::find(&state.auth, secret, controller.clock.now_ms())?.identify(&state.auth)
         }
         Credential::Certificate(certificate) => {
             if state.auth.revoked_ms(&certificate.name, certificate.not_before_ms).is_some() {
-                return Err(Status::unauthenticated(format!(
+                return Err(Error::unauthenticated(format!(
                     "this certificate of {} has been revoked, and so have its renewals; root on a controller host \
                      can issue a new one with `bellwether-controller admin-identity`",
                     certificate.name
@@ -101,7 +101,7 @@ pub fn authenticate(
             }
             state
                 .check_certificate_confirmed(&certificate.name, certificate.not_before_ms)
-                .map_err(|refusal| Status::unauthenticated(refusal.text))?;
+                .map_err(|refusal| Error::unauthenticated(refusal.text))?;
             note_in_background(controller, &state, certificate);
             (certificate.name.clone(), CallerKind::Certificate, Rights::all())
         }

@@ -9,11 +9,11 @@ use bellwether_core::members::rotation::{self, IdentityChange, RotationPhase};
 use bellwether_pki::{Ca, is_renewal_due, serial_of};
 use bellwether_proto::v1;
 use bellwether_proto::v1::authority_server::Authority;
-use tonic::Status;
 
 use super::IdentityApi;
 use crate::base::caller::{Caller, Credential};
 use crate::base::commit::commit;
+use crate::base::error::Error;
 use crate::base::rpc::serve;
 use crate::certificates::{NO_CA_KEY, five_years};
 
@@ -32,7 +32,7 @@ fn authority(ca: &Ca) -> rotation::Authority {
 }
 
 impl IdentityApi {
-    async fn get_ca(&self, _: v1::GetCaRequest, caller: Caller) -> Result<v1::CaStatus, Status> {
+    async fn get_ca(&self, _: v1::GetCaRequest, caller: Caller) -> Result<v1::CaStatus, Error> {
         self.note_current(&caller).await?;
         Ok(self.ca_status())
     }
@@ -41,16 +41,16 @@ impl IdentityApi {
         &self,
         request: v1::RotateCaRequest,
         caller: Caller,
-    ) -> Result<v1::CaStatus, Status> {
+    ) -> Result<v1::CaStatus, Error> {
         let files = self.controller.files();
-        let old = files.ca().ok_or_else(|| Status::failed_precondition(NO_CA_KEY))?;
+        let old = files.ca().ok_or_else(|| Error::refused(NO_CA_KEY))?;
         if request.old_fingerprint != old.pin().to_string() {
-            return Err(Status::failed_precondition(
+            return Err(Error::refused(
                 "`old_fingerprint` is not that of the cluster's CA; see `bell cluster rotate-ca --status`",
             ));
         }
         let new = old.successor(SystemTime::now());
-        let new = new.map_err(|error| Status::internal(format!("create the new CA: {error}")))?;
+        let new = new.map_err(|error| Error::internal(format!("create the new CA: {error}")))?;
         let (old, new) = (authority(old), authority(&new));
         self.change_rotation(IdentityChange::BeginRotation { old, new, by: caller.by() }).await
     }
@@ -59,13 +59,13 @@ impl IdentityApi {
         &self,
         request: v1::FinishCaRotationRequest,
         caller: Caller,
-    ) -> Result<v1::CaStatus, Status> {
+    ) -> Result<v1::CaStatus, Error> {
         self.note_current(&caller).await?;
         let change = IdentityChange::FinishRotation { by: caller.by(), force: request.force };
         self.change_rotation(change).await
     }
 
-    async fn change_rotation(&self, change: IdentityChange) -> Result<v1::CaStatus, Status> {
+    async fn change_rotation(&self, change: IdentityChange) -> Result<v1::CaStatus, Error> {
         match commit(&self.controller, Change::Identity(change)).await? {
             // Take the task's ID from the outcome and not from the status, because the task may have ended already.
             Outcome::Task(task) => Ok(v1::CaStatus { task_id: task.0, ..self.ca_status() }),
@@ -102,12 +102,12 @@ impl IdentityApi {
         &self,
         request: v1::RenewCertificateRequest,
         caller: Caller,
-    ) -> Result<v1::RenewedCertificate, Status> {
+    ) -> Result<v1::RenewedCertificate, Error> {
         let (old, files) = (request.certificate, self.controller.files());
         let is_own = matches!(&caller.credential,
             Credential::Certificate(own) if serial_of(&old).is_ok_and(|serial| serial == own.serial));
         let issuer = files.trusted().signer_of(&old).filter(|_| is_own).ok_or_else(|| {
-            Status::failed_precondition(
+            Error::refused(
                 "only the administrator certificate of this connection can be renewed; see \
                  `bellwether-controller renew --help` for others",
             )
@@ -121,8 +121,7 @@ impl IdentityApi {
             return Ok(v1::RenewedCertificate::default());
         }
         let new = signer.renew_from(&issuer, &old, five_years());
-        let new =
-            new.map_err(|error| Status::internal(format!("sign the certificate: {error}")))?;
+        let new = new.map_err(|error| Error::internal(format!("sign the certificate: {error}")))?;
         Ok(v1::RenewedCertificate {
             certificate: new.pem().to_owned(),
             ca_certificate: signer.certificate_pem().to_owned(),

@@ -4,19 +4,19 @@
 //! certificate only at its first use, and a revocation by name applies to all certificates with that name that were
 //! issued before a given time.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use bellwether_core::access::auth::{AdminCertificate, Auth, AuthChange};
 use bellwether_core::{State, version};
 use bellwether_pki::Validity;
 use bellwether_proto::v1;
-use tonic::Status;
 
 use super::{IdentityApi, commit, non_empty};
 use crate::base::caller::{Caller, Certificate, Credential};
 use crate::base::clock::wall_ms;
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 use crate::identity::Logins;
 
 /// The change that records a certificate's first use. `None` if the certificate is already known or cannot be recorded.
@@ -41,13 +41,7 @@ pub(super) fn note_in_background(
 ) {
     let Some(change) = first_use(state, certificate) else { return };
     let (controller, serial) = (Arc::clone(controller), certificate.serial.clone());
-    if !controller
-        .part::<Logins>()
-        .noting
-        .lock()
-        .unwrap_or_else(PoisonError::into_inner)
-        .insert(serial.clone())
-    {
+    if !controller.part::<Logins>().noting.lock().insert(serial.clone()) {
         return;
     }
     tokio::spawn(async move {
@@ -55,12 +49,7 @@ pub(super) fn note_in_background(
         if let Err(status) = commit(&controller, change).await {
             tracing::debug!(serial, error = status.message(), "cannot record a certificate's use");
         }
-        controller
-            .part::<Logins>()
-            .noting
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .remove(&serial);
+        controller.part::<Logins>().noting.lock().remove(&serial);
     });
 }
 
@@ -69,7 +58,7 @@ impl IdentityApi {
         &self,
         _: v1::ListCertificatesRequest,
         caller: Caller,
-    ) -> Result<v1::ListCertificatesReply, Status> {
+    ) -> Result<v1::ListCertificatesReply, Error> {
         let current = self.note_current(&caller).await?;
         Ok(list(&self.controller.state().auth, current.as_deref()))
     }
@@ -78,7 +67,7 @@ impl IdentityApi {
         &self,
         request: v1::RevokeCertificateRequest,
         caller: Caller,
-    ) -> Result<v1::ListCertificatesReply, Status> {
+    ) -> Result<v1::ListCertificatesReply, Error> {
         let own = self.note_current(&caller).await?;
         let current = own.clone();
         match (non_empty(request.name), non_empty(request.serial)) {
@@ -94,14 +83,14 @@ impl IdentityApi {
                 let serial = known_serial(&self.controller.state().auth, &typed);
                 self.commit(AuthChange::RevokeSerial { serial, current }).await?;
             }
-            _ => return Err(Status::invalid_argument("give either a name or a serial number")),
+            _ => return Err(Error::invalid("give either a name or a serial number")),
         }
         Ok(list(&self.controller.state().auth, own.as_deref()))
     }
 
     /// Records the first use of the caller's certificate if necessary, and returns its serial number. Returns `None` if
     /// the caller did not authenticate with a certificate.
-    pub(super) async fn note_current(&self, caller: &Caller) -> Result<Option<String>, Status> {
+    pub(super) async fn note_current(&self, caller: &Caller) -> Result<Option<String>, Error> {
         let Credential::Certificate(certificate) = &caller.credential else { return Ok(None) };
         let change = first_use(&self.controller.state(), certificate);
         if let Some(change) = change {

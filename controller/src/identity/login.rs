@@ -8,7 +8,6 @@ use bellwether_core::access::auth::{
 };
 use bellwether_proto::v1;
 use tokio::time::{Instant, sleep_until, timeout_at};
-use tonic::{Code, Status};
 
 use super::account::describe_holder;
 use super::authenticate::Holder;
@@ -17,6 +16,7 @@ use super::{IdentityApi, commit, totp};
 use crate::base::caller::{Caller, CallerKind};
 use crate::base::clock::wall_ms;
 use crate::base::controller::Controller;
+use crate::base::error::{Error, ErrorKind};
 use crate::directory::{self, DirectoryUser};
 use crate::identity::Logins;
 
@@ -36,7 +36,7 @@ impl IdentityApi {
     pub(super) async fn get_login_options(
         &self,
         _: v1::LoginOptionsRequest,
-    ) -> Result<v1::LoginOptions, Status> {
+    ) -> Result<v1::LoginOptions, Error> {
         let state = self.controller.state();
         Ok(v1::LoginOptions {
             cluster: self.controller.member.cluster_name.clone(),
@@ -49,11 +49,11 @@ impl IdentityApi {
         &self,
         request: v1::LoginRequest,
         caller: Caller,
-    ) -> Result<v1::LoginReply, Status> {
+    ) -> Result<v1::LoginReply, Error> {
         let controller = &self.controller;
         let name = request.user.trim().to_lowercase();
         if name.is_empty() || name.len() > SUBJECT_BYTES_MAX {
-            return Err(Status::invalid_argument(format!(
+            return Err(Error::invalid(format!(
                 "give a user name of 1 to {SUBJECT_BYTES_MAX} bytes"
             )));
         }
@@ -63,9 +63,9 @@ impl IdentityApi {
             controller.part::<Logins>().throttle.begin(Some(&account), caller.address, now_ms)?;
         let name = match directory::account_name(controller, &name).await {
             Ok(name) => name,
-            Err(status) => {
+            Err(error) => {
                 attempt.refund();
-                return Err(status);
+                return Err(error);
             }
         };
         // An account's other names must give no further guesses. The error hides that the name has an account.
@@ -81,13 +81,13 @@ impl IdentityApi {
             Ok(LoginResult::CodeRequired) => {
                 Ok(v1::LoginReply { code_required: true, ..Default::default() })
             }
-            Err(status) => Err(status),
+            Err(error) => Err(error),
         };
         match &reply {
             Ok(reply) if !reply.code_required => attempt.succeed(),
             // The password was right, but the one-time code was used before or the user has no role. That counts as a
             // failed attempt too.
-            Err(status) if status.code() == Code::PermissionDenied => {}
+            Err(error) if error.kind() == ErrorKind::Denied => {}
             _ => attempt.refund(),
         }
         reply
@@ -98,7 +98,7 @@ impl IdentityApi {
         name: &str,
         ldap: &[String],
         request: &v1::LoginRequest,
-    ) -> Result<LoginResult, Status> {
+    ) -> Result<LoginResult, Error> {
         let (controller, password) = (&self.controller, request.password.as_str());
         if let Some((user, wanted)) = name.rsplit_once('@') {
             let found = ldap.iter().find(|it| it.eq_ignore_ascii_case(wanted));
@@ -131,7 +131,7 @@ impl IdentityApi {
     pub(super) async fn begin_oidc_login(
         &self,
         request: v1::BeginOidcLoginRequest,
-    ) -> Result<v1::OidcRedirect, Status> {
+    ) -> Result<v1::OidcRedirect, Error> {
         directory::begin_oidc(&self.controller, request).await
     }
 
@@ -139,25 +139,25 @@ impl IdentityApi {
         &self,
         request: v1::FinishOidcLoginRequest,
         caller: Caller,
-    ) -> Result<v1::LoginReply, Status> {
+    ) -> Result<v1::LoginReply, Error> {
         let controller = &self.controller;
         // Only failures count against the rate limit: an OpenID Connect login offers nothing to guess, and other users
         // may share the address.
-        let person = directory::finish_oidc(controller, &request).await.map_err(|status| {
+        let person = directory::finish_oidc(controller, &request).await.map_err(|error| {
             let now_ms = controller.clock.now_ms();
             controller
                 .part::<Logins>()
                 .throttle
                 .begin(None, caller.address, now_ms)
                 .err()
-                .unwrap_or(status)
+                .unwrap_or(error)
         })?;
         match open_session(controller, &person.name, CallerKind::Oidc, person.groups).await {
-            Err(status) if person.lacks_groups && status.code() == Code::PermissionDenied => {
-                Err(Status::permission_denied(format!(
+            Err(error) if person.lacks_groups && error.kind() == ErrorKind::Denied => {
+                Err(Error::denied(format!(
                     "the provider sent no groups, because you are in too many; have it send only the groups that \
                      are assigned to this application. Without them, {}",
-                    status.message()
+                    error.message()
                 )))
             }
             reply => reply,
@@ -186,13 +186,13 @@ fn account_of(name: &str, ldap: &[String]) -> String {
     name.split_whitespace().collect()
 }
 
-fn wrong_login(ldap: &[String]) -> Status {
+fn wrong_login(ldap: &[String]) -> Error {
     let hint = match ldap {
         [] => String::new(),
         [only] => format!(", or as a directory user write USER@{only}"),
         _ => ", or as a directory user write USER@DIRECTORY".to_owned(),
     };
-    Status::unauthenticated(format!(
+    Error::unauthenticated(format!(
         "the user name, the password or the code is wrong; check them and try again{hint}"
     ))
 }
@@ -203,7 +203,7 @@ pub async fn open_session(
     user: &str,
     kind: CallerKind,
     groups: Vec<String>,
-) -> Result<v1::LoginReply, Status> {
+) -> Result<v1::LoginReply, Error> {
     let method = if kind == CallerKind::Oidc { LoginMethod::Oidc } else { LoginMethod::Ldap };
     let groups = kept_groups(&controller.state().auth, groups);
     open(controller, user.to_owned(), method, groups, None).await
@@ -227,7 +227,7 @@ async fn open(
     method: LoginMethod,
     groups: Vec<String>,
     proof: Option<PasswordProof>,
-) -> Result<v1::LoginReply, Status> {
+) -> Result<v1::LoginReply, Error> {
     let token = generate(SESSION_PREFIX)?;
     let key = key_of(&token);
     commit(controller, AuthChange::OpenSession { key, user, method, groups, proof }).await?;

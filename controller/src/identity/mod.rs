@@ -16,7 +16,7 @@ mod totp;
 mod users;
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bellwether_core::access::auth::AuthChange;
@@ -27,10 +27,11 @@ use bellwether_proto::v1::authority_server::AuthorityServer;
 use bellwether_proto::v1::peers_server::PeersServer;
 use bellwether_proto::v1::sessions_server::{Sessions, SessionsServer};
 use bellwether_proto::v1::users_server::{Users, UsersServer};
-use tonic::Status;
+use parking_lot::Mutex;
 use tonic::service::Routes;
 
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 use crate::base::rpc::serve;
 
 pub use self::authenticate::authenticate;
@@ -56,12 +57,12 @@ struct IdentityApi {
 }
 
 impl IdentityApi {
-    async fn commit(&self, change: AuthChange) -> Result<v1::Done, Status> {
+    async fn commit(&self, change: AuthChange) -> Result<v1::Done, Error> {
         commit(&self.controller, change).await
     }
 }
 
-async fn commit(controller: &Controller, change: AuthChange) -> Result<v1::Done, Status> {
+async fn commit(controller: &Controller, change: AuthChange) -> Result<v1::Done, Error> {
     crate::base::commit::commit(controller, Change::Auth(change)).await.map(|_| v1::Done {})
 }
 

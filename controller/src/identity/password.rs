@@ -8,10 +8,9 @@ use argon2::{Algorithm, Argon2, Params, Version};
 use bellwether_core::access::auth::{PasswordHash, Secret};
 use subtle::ConstantTimeEq;
 use tokio::sync::Semaphore;
-use tonic::Status;
 
 use super::secret::random;
-use crate::base::rpc::rate_limited;
+use crate::base::error::{Error, rate_limited};
 
 const PASSWORD_CHARS: RangeInclusive<usize> = 10..=256;
 /// The Argon2id parameters that OWASP recommends.
@@ -35,9 +34,9 @@ impl Default for Hasher {
 
 impl Hasher {
     /// Checks a new password's length, and hashes it with a new salt.
-    pub async fn hash(&self, password: &str) -> Result<PasswordHash, Status> {
+    pub async fn hash(&self, password: &str) -> Result<PasswordHash, Error> {
         if !PASSWORD_CHARS.contains(&password.chars().count()) {
-            return Err(Status::invalid_argument(format!(
+            return Err(Error::invalid(format!(
                 "the password must have {} to {} characters; choose another one",
                 PASSWORD_CHARS.start(),
                 PASSWORD_CHARS.end()
@@ -53,14 +52,14 @@ impl Hasher {
         &self,
         password: &str,
         stored: Option<&PasswordHash>,
-    ) -> Result<bool, Status> {
+    ) -> Result<bool, Error> {
         let absent = with_salt([0; SALT_BYTES]);
         let stored = stored.unwrap_or(&absent);
         let derived = self.derive(password, stored).await?;
         Ok(derived.0.as_slice().ct_eq(stored.hash.0.as_slice()).into())
     }
 
-    async fn derive(&self, password: &str, like: &PasswordHash) -> Result<Secret, Status> {
+    async fn derive(&self, password: &str, like: &PasswordHash) -> Result<Secret, Error> {
         let busy = |_| rate_limited("too many logins are in progress", Duration::from_secs(1));
         let _queued = self.queued.try_acquire().map_err(busy)?;
         let running = Arc::clone(&self.running).acquire_owned().await.map_err(failed)?;
@@ -87,8 +86,8 @@ fn with_salt(salt: [u8; SALT_BYTES]) -> PasswordHash {
     }
 }
 
-fn failed(error: impl std::fmt::Display) -> Status {
-    Status::internal(format!("cannot hash the password: {error}"))
+fn failed(error: impl std::fmt::Display) -> Error {
+    Error::internal(format!("cannot hash the password: {error}"))
 }
 
 #[cfg(test)]

@@ -5,9 +5,11 @@ use bellwether_core::version;
 use bellwether_pki::Role;
 use bellwether_proto::v1;
 use bellwether_proto::v1::peers_server::Peers;
-use tonic::{Request, Response, Status};
+use tonic::Status;
+use tonic::{Request, Response};
 
 use super::IdentityApi;
+use crate::base::error::Error;
 
 #[tonic::async_trait]
 impl Peers for IdentityApi {
@@ -17,7 +19,7 @@ impl Peers for IdentityApi {
     ) -> Result<Response<v1::Done>, Status> {
         let peer = bellwether_pki::caller(&request)?;
         if peer.role != Role::Controller {
-            return Err(Status::permission_denied("only controllers report a console's address"));
+            return Err(Error::denied("only controllers report a console's address").into());
         }
         let controller = peer.id;
         let v1::WebReport { url, certificate_not_before_ms, certificate_not_after_ms } =

@@ -2,17 +2,17 @@
 
 use bellwether_core::access::auth::{Auth, AuthChange, BuiltInRole, CustomRole, Grant, Permission};
 use bellwether_proto::v1;
-use tonic::Status;
 
 use super::account::names;
 use super::{IdentityApi, non_empty};
+use crate::base::error::Error;
 use crate::base::view::grant_view;
 
 impl IdentityApi {
     pub(super) async fn list_roles(
         &self,
         _: v1::ListRolesRequest,
-    ) -> Result<v1::ListRolesReply, Status> {
+    ) -> Result<v1::ListRolesReply, Error> {
         let state = self.controller.state();
         let mut roles = Vec::from(BuiltInRole::ALL.map(|role| role_view(&state.auth, role.name())));
         roles.extend(state.auth.roles.keys().map(|name| role_view(&state.auth, name)));
@@ -24,26 +24,26 @@ impl IdentityApi {
         Ok(v1::ListRolesReply { roles, permissions: permissions.collect() })
     }
 
-    pub(super) async fn set_role(&self, request: v1::Role) -> Result<v1::Role, Status> {
+    pub(super) async fn set_role(&self, request: v1::Role) -> Result<v1::Role, Error> {
         let v1::Role { name, description, permissions, .. } = request;
         let role = CustomRole { description, permissions: permissions.into_iter().collect() };
         self.commit(AuthChange::SetRole { name: name.clone(), role }).await?;
         Ok(role_view(&self.controller.state().auth, &name))
     }
 
-    pub(super) async fn delete_role(&self, request: v1::RoleRequest) -> Result<v1::Done, Status> {
+    pub(super) async fn delete_role(&self, request: v1::RoleRequest) -> Result<v1::Done, Error> {
         self.commit(AuthChange::DeleteRole { name: request.name }).await
     }
 
     pub(super) async fn list_grants(
         &self,
         _: v1::ListGrantsRequest,
-    ) -> Result<v1::ListGrantsReply, Status> {
+    ) -> Result<v1::ListGrantsReply, Error> {
         let grants = self.controller.state().auth.grants.iter().map(grant_view).collect();
         Ok(v1::ListGrantsReply { grants })
     }
 
-    pub(super) async fn add_grant(&self, request: v1::RoleGrant) -> Result<v1::RoleGrant, Status> {
+    pub(super) async fn add_grant(&self, request: v1::RoleGrant) -> Result<v1::RoleGrant, Error> {
         let grant = grant_from(request)?;
         crate::directory::refuse_logon_name(&self.controller, &grant.subject, grant.is_group)
             .await?;
@@ -52,7 +52,7 @@ impl IdentityApi {
         Ok(reply)
     }
 
-    pub(super) async fn remove_grant(&self, request: v1::RoleGrant) -> Result<v1::Done, Status> {
+    pub(super) async fn remove_grant(&self, request: v1::RoleGrant) -> Result<v1::Done, Error> {
         self.commit(AuthChange::RemoveGrant(grant_from(request)?)).await
     }
 }
@@ -73,11 +73,11 @@ fn role_view(auth: &Auth, name: &str) -> v1::Role {
     }
 }
 
-fn grant_from(wire: v1::RoleGrant) -> Result<Grant, Status> {
+fn grant_from(wire: v1::RoleGrant) -> Result<Grant, Error> {
     let (is_group, subject) = match (non_empty(wire.user), non_empty(wire.group)) {
         (Some(user), None) => (false, user),
         (None, Some(group)) => (true, group),
-        _ => return Err(Status::invalid_argument("give either a user or a group")),
+        _ => return Err(Error::invalid("give either a user or a group")),
     };
     Ok(Grant {
         is_group,

@@ -4,24 +4,25 @@ use bellwether_types::hex;
 use data_encoding::BASE32_NOPAD;
 use ring::digest::{SHA256, digest};
 use ring::rand::{SecureRandom, SystemRandom};
-use tonic::Status;
+
+use crate::base::error::Error;
 
 pub const SESSION_PREFIX: &str = "bws_";
 pub const TOKEN_PREFIX: &str = "bwt_";
 
-pub fn random<const N: usize>() -> Result<[u8; N], Status> {
+pub fn random<const N: usize>() -> Result<[u8; N], Error> {
     let mut bytes = [0; N];
     let filled = SystemRandom::new().fill(&mut bytes);
-    filled.map_err(|_| Status::internal("the system's random number generator failed"))?;
+    filled.map_err(|_| Error::internal("the system's random number generator failed"))?;
     Ok(bytes)
 }
 
 /// `N` random bytes as letters and digits, which need no quoting anywhere.
-pub fn random_text<const N: usize>() -> Result<String, Status> {
+pub fn random_text<const N: usize>() -> Result<String, Error> {
     Ok(BASE32_NOPAD.encode(&random::<N>()?).to_ascii_lowercase())
 }
 
-pub fn generate(prefix: &str) -> Result<String, Status> {
+pub fn generate(prefix: &str) -> Result<String, Error> {
     Ok(format!("{prefix}{}", random_text::<32>()?))
 }
 

@@ -7,14 +7,13 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::net::IpAddr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bellwether_gateway::client_of;
 use bellwether_types::rate::Rate;
-use tonic::Status;
+use parking_lot::Mutex;
 
-use crate::base::rpc::rate_limited;
+use crate::base::error::{Error, rate_limited};
 
 const BUCKETS_MAX: usize = 16_384;
 const FAMILIAR_MAX: usize = 4096;
@@ -64,13 +63,9 @@ impl Throttle {
         user: Option<&str>,
         address: IpAddr,
         now_ms: u64,
-    ) -> Result<Attempt<'_>, Status> {
+    ) -> Result<Attempt<'_>, Error> {
         let mut attempt = Attempt { throttle: self, address: client_of(address), keys: Vec::new() };
         attempt.charge(user, now_ms).map(|()| attempt)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Buckets> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -93,8 +88,8 @@ impl Buckets {
 
 impl Attempt<'_> {
     /// Charges the buckets of a user, except those that this attempt has already been charged to.
-    pub fn charge(&mut self, user: Option<&str>, now_ms: u64) -> Result<(), Status> {
-        let (mut buckets, address) = (self.throttle.lock(), self.address);
+    pub fn charge(&mut self, user: Option<&str>, now_ms: u64) -> Result<(), Error> {
+        let (mut buckets, address) = (self.throttle.0.lock(), self.address);
         let now = Duration::from_millis(now_ms);
         let mut keys = vec![Key::Address(address)];
         if let Some(user) = user {
@@ -122,7 +117,7 @@ impl Attempt<'_> {
     /// Returns the attempt's tokens to the buckets, because the attempt was not a wrong guess. The tokens of earlier
     /// failures are not returned, so entering the right password gives no extra guesses at the one-time code.
     pub fn refund(self) {
-        let mut buckets = self.throttle.lock();
+        let mut buckets = self.throttle.0.lock();
         for key in &self.keys {
             if let Some(at) = buckets.full_at.get_mut(key) {
                 *at = at.saturating_sub(key.rate().refill);
@@ -133,7 +128,7 @@ impl Attempt<'_> {
     /// Records that the attempt opened a session.
     pub fn succeed(self) {
         for pair in self.keys.iter().filter(|key| matches!(key, Key::Pair(..))) {
-            let mut buckets = self.throttle.lock();
+            let mut buckets = self.throttle.0.lock();
             buckets.familiar.retain(|it| it != pair);
             if buckets.familiar.len() == FAMILIAR_MAX {
                 buckets.familiar.pop_front();
@@ -163,7 +158,10 @@ mod tests {
         let mut running: Vec<_> = (0..5).map(|_| begin(0).unwrap()).collect();
         let refusal = begin(500).err().unwrap();
         assert_eq!(refusal.message(), "too many failed attempts; try again in 60 s");
-        assert_eq!(refusal.metadata().get(CODE_HEADER).unwrap(), "rate_limited");
+        assert_eq!(
+            tonic::Status::from(refusal).metadata().get(CODE_HEADER).unwrap(),
+            "rate_limited"
+        );
         running.pop().unwrap().refund();
         assert!(begin(500).is_ok() && begin(500).is_err());
         assert!(begin(60_000).is_ok() && begin(60_000).is_err());
@@ -205,7 +203,7 @@ mod tests {
         for number in 1..10_000 {
             assert!(throttle.begin(Some(&number.to_string()), host(number), 0).is_ok());
         }
-        assert!(throttle.lock().full_at.len() <= BUCKETS_MAX);
+        assert!(throttle.0.lock().full_at.len() <= BUCKETS_MAX);
         assert!(throttle.begin(Some("ada"), host(0), 0).is_err());
     }
 }

@@ -6,20 +6,20 @@ use bellwether_core::access::auth::{
 };
 use bellwether_proto::v1;
 use bellwether_types::text::excerpt;
-use tonic::Status;
 
 use super::authenticate::Holder;
 use super::secret::{TOKEN_PREFIX, generate, key_of};
 use super::{IdentityApi, non_empty};
 use crate::base::caller::{Caller, CallerKind, Credential};
 use crate::base::commit::refusal;
+use crate::base::error::Error;
 
 impl IdentityApi {
     pub(super) async fn list_tokens(
         &self,
         _: v1::ListTokensRequest,
         caller: Caller,
-    ) -> Result<v1::ListTokensReply, Status> {
+    ) -> Result<v1::ListTokensReply, Error> {
         let (state, now_ms) = (self.controller.state(), self.controller.clock.now_ms());
         let visible = state.auth.tokens.iter().filter(|(_, token)| may_manage(&caller, token));
         let mut tokens: Vec<_> =
@@ -32,7 +32,7 @@ impl IdentityApi {
         &self,
         request: v1::CreateTokenRequest,
         caller: Caller,
-    ) -> Result<v1::NewToken, Status> {
+    ) -> Result<v1::NewToken, Error> {
         let now_ms = self.controller.clock.now_ms();
         let token = new_token(&self.controller.state().auth, &caller, request, now_ms)?;
         let secret = generate(TOKEN_PREFIX)?;
@@ -46,11 +46,11 @@ impl IdentityApi {
         &self,
         request: v1::TokenRequest,
         caller: Caller,
-    ) -> Result<v1::Done, Status> {
+    ) -> Result<v1::Done, Error> {
         let key = match self.controller.state().auth.token_named(&request.name) {
             Some((key, token)) if may_manage(&caller, token) => key.clone(),
             _ => {
-                return Err(Status::not_found(format!(
+                return Err(Error::not_found(format!(
                     "there is no token `{}`; see `bell token list`",
                     excerpt(&request.name)
                 )));
@@ -78,11 +78,11 @@ fn new_token(
     caller: &Caller,
     request: v1::CreateTokenRequest,
     now_ms: u64,
-) -> Result<ApiToken, Status> {
+) -> Result<ApiToken, Error> {
     let v1::CreateTokenRequest { name, role, pool, valid_s } = request;
     // The cluster learns late that a directory has disabled a user, and that user's token keeps working until then.
     if caller.kind != CallerKind::Local && !caller.rights.has(Permission::AccessManage) {
-        return Err(Status::permission_denied(
+        return Err(Error::denied(
             "only local users and holders of the permission access.manage can create tokens; ask an administrator \
              for one",
         ));
@@ -92,7 +92,7 @@ fn new_token(
     let wanted = auth.role(&role).map_err(refusal)?;
     if let Some(lacking) = wanted.iter().find(|it| (pool.is_none() || it.is_pooled()) && !holds(it))
     {
-        return Err(Status::permission_denied(format!(
+        return Err(Error::denied(format!(
             "the role {role} has the permission {}, which you lack there; choose a role and a pool that \
              `bell whoami` lists",
             lacking.name()
@@ -107,7 +107,7 @@ fn new_token(
         _ => now_ms.saturating_add(valid_s.saturating_mul(1000)),
     };
     if expires_ms > latest_ms {
-        return Err(Status::permission_denied(
+        return Err(Error::denied(
             "a token cannot create one that expires later than itself; choose a shorter time",
         ));
     }
@@ -126,7 +126,7 @@ fn new_token(
 
 /// Returns the fields that a new token inherits from its creator: the owner, the groups, the certificate, and the
 /// latest allowed expiry time.
-fn inherited(auth: &Auth, caller: &Caller, now_ms: u64) -> Result<ApiToken, Status> {
+fn inherited(auth: &Auth, caller: &Caller, now_ms: u64) -> Result<ApiToken, Error> {
     let mut token = ApiToken { expires_ms: u64::MAX, ..ApiToken::default() };
     match Holder::of(auth, caller, now_ms)? {
         Some(Holder::Token(parent)) => return Ok(parent.clone()),

@@ -3,11 +3,11 @@
 use bellwether_core::State;
 use bellwether_core::access::auth::{AuthChange, Grant, PasswordHash, User};
 use bellwether_proto::v1;
-use tonic::Status;
 
 use super::secret::random_text;
 use super::{IdentityApi, non_empty};
 use crate::base::commit::refusal;
+use crate::base::error::Error;
 use crate::base::view::grants_of;
 use crate::identity::Logins;
 
@@ -18,23 +18,23 @@ impl IdentityApi {
     pub(super) async fn list_users(
         &self,
         _: v1::ListUsersRequest,
-    ) -> Result<v1::ListUsersReply, Status> {
+    ) -> Result<v1::ListUsersReply, Error> {
         let state = self.controller.state();
         let users = state.auth.users.iter().map(|(name, user)| view(&state, name, user)).collect();
         Ok(v1::ListUsersReply { users })
     }
 
-    pub(super) async fn get_user(&self, request: v1::UserRequest) -> Result<v1::User, Status> {
+    pub(super) async fn get_user(&self, request: v1::UserRequest) -> Result<v1::User, Error> {
         self.find_user(&request.name.to_lowercase())
     }
 
     pub(super) async fn create_user(
         &self,
         request: v1::CreateUserRequest,
-    ) -> Result<v1::UserReply, Status> {
+    ) -> Result<v1::UserReply, Error> {
         let v1::CreateUserRequest { name, password, description, role, pool } = request;
         if role.is_empty() && !pool.is_empty() {
-            return Err(Status::invalid_argument("a pool needs a role to grant on it; give one"));
+            return Err(Error::invalid("a pool needs a role to grant on it; give one"));
         }
         let name = name.to_lowercase();
         let grant =
@@ -48,7 +48,7 @@ impl IdentityApi {
     pub(super) async fn edit_user(
         &self,
         request: v1::EditUserRequest,
-    ) -> Result<v1::UserReply, Status> {
+    ) -> Result<v1::UserReply, Error> {
         let v1::EditUserRequest { name, password, description, disabled, remove_totp } = request;
         let name = name.to_lowercase();
         let (password, generated) = match password {
@@ -69,11 +69,11 @@ impl IdentityApi {
         })
     }
 
-    pub(super) async fn delete_user(&self, request: v1::UserRequest) -> Result<v1::Done, Status> {
+    pub(super) async fn delete_user(&self, request: v1::UserRequest) -> Result<v1::Done, Error> {
         self.commit(AuthChange::DeleteUser { name: request.name.to_lowercase() }).await
     }
 
-    pub(super) async fn end_sessions(&self, request: v1::UserRequest) -> Result<v1::Done, Status> {
+    pub(super) async fn end_sessions(&self, request: v1::UserRequest) -> Result<v1::Done, Error> {
         let user = request.name.to_lowercase();
         let has_session = self.controller.state().auth.sessions.values().any(|it| it.user == user);
         if has_session {
@@ -82,7 +82,7 @@ impl IdentityApi {
         crate::directory::refuse_logon_name(&self.controller, &user, false).await?;
         // The user has no session. Report success only for an existing local user, so that a mistyped name is noticed.
         if user.contains('@') {
-            Err(Status::not_found(
+            Err(Error::not_found(
                 "this directory user has no session; check the name in `bell audit list`",
             ))
         } else {
@@ -90,14 +90,14 @@ impl IdentityApi {
         }
     }
 
-    fn find_user(&self, name: &str) -> Result<v1::User, Status> {
+    fn find_user(&self, name: &str) -> Result<v1::User, Error> {
         let state = self.controller.state();
         let user = state.auth.user(name).map_err(refusal)?;
         Ok(view(&state, name, user))
     }
 
     /// Returns the hash, and the password if it was generated because none was given.
-    async fn hash_or_generate(&self, given: &str) -> Result<(PasswordHash, String), Status> {
+    async fn hash_or_generate(&self, given: &str) -> Result<(PasswordHash, String), Error> {
         let generated = match given {
             "" => random_text::<GENERATED_PASSWORD_BYTES>()?,
             _ => String::new(),

@@ -8,12 +8,12 @@ use bellwether_core::maintenance::rolling::{Controllers, check_capacity};
 use bellwether_proto::v1;
 use bellwether_proto::v1::host_commands_client::HostCommandsClient;
 use bellwether_types::NodeId;
-use tonic::Status;
 use tonic::transport::Channel;
 
 use crate::base::agents;
 use crate::base::agents::within;
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 use crate::base::links::Use;
 use crate::sagas::leadership::Leadership;
 use crate::storage::probe;
@@ -35,15 +35,15 @@ pub async fn list_commands(
 ) -> Result<v1::ListCommandsReply, String> {
     let request = within(LIST_TIMEOUT, v1::ListCommandsRequest {});
     let reply = client(controller, node)?.list_commands(request).await;
-    reply.map(tonic::Response::into_inner).map_err(no_result)
+    Ok(reply.map_err(|status| no_result(status.into()))?.into_inner())
 }
 
 fn client(controller: &Controller, node: &Node) -> Result<HostCommandsClient<Channel>, String> {
     controller.links.host(node, Use::Commands).map(HostCommandsClient::new)
 }
 
-fn no_result(status: Status) -> String {
-    format!("the request to its agent failed: {}", status.message())
+fn no_result(error: Error) -> String {
+    format!("the request to its agent failed: {}", error.message())
 }
 
 impl Leadership {
@@ -79,7 +79,10 @@ impl Hosts for Leadership {
             name: command.name.unwrap_or_default().to_owned(),
         };
         let mut agent = client(&self.controller, &self.maintained_node(command.node)?)?;
-        let reply = agent.run_command(within(RUN_TIMEOUT, request)).await.map_err(no_result)?;
+        let reply = agent
+            .run_command(within(RUN_TIMEOUT, request))
+            .await
+            .map_err(|status| no_result(status.into()))?;
         let v1::RunCommandReply { state, error, output } = reply.into_inner();
         match state.as_str() {
             "starting" => Ok(CommandState::Starting),

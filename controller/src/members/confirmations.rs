@@ -3,11 +3,11 @@
 //! A renewal shares only a confirmation that has not begun yet, so the quorum is still asked after the renewal arrived,
 //! as the lease protocol requires.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::base::pace;
@@ -31,7 +31,7 @@ impl Confirmations {
         gap: Duration,
         confirm: impl Future<Output = Confirmed> + Send + 'static,
     ) -> Confirmation {
-        let mut newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut newest = self.newest.lock();
         let now = Instant::now();
         let begins_at = match &*newest {
             Some((at, waiting)) if *at > now => return waiting.clone(),

@@ -9,16 +9,18 @@ use bellwether_core::command::{Change, Redemption};
 use bellwether_core::members::JoinAttempt;
 use bellwether_core::storage::ceph::keys::check_joining_agent;
 use bellwether_core::{Outcome, version};
-use bellwether_member::{CERTIFICATE_DAYS, check_name, not_started};
+use bellwether_member::{CERTIFICATE_DAYS, check_name};
 use bellwether_pki::{ConnectInfo, Identity, IdentityFiles, JoinSecret, Validity, VerifiedCsr};
 use bellwether_proto::v1;
 use bellwether_proto::v1::join_server::Join;
 use bellwether_types::{MemberRole, Ports};
 use sha2::{Digest, Sha256};
-use tonic::{Request, Response, Status};
+use tonic::Status;
+use tonic::{Request, Response};
 
 use crate::base::commit::{commit, confirm, rejected};
 use crate::base::controller::Controller;
+use crate::base::error::{Error, not_started};
 use crate::base::view;
 
 /// How long a join request waits during an election for this controller to become the leader.
@@ -35,7 +37,7 @@ impl JoinApi {
 
     /// Fails unless this controller leads. A new member has no certificate yet, so its request is not forwarded: it is
     /// told to try the next endpoint of its token.
-    async fn require_leader(&self) -> Result<(), Status> {
+    async fn require_leader(&self) -> Result<(), Error> {
         let mut watch = self.controller.raft.watch_status();
         let known = watch.wait_for(|status| status.leader.is_some());
         match tokio::time::timeout(ELECTION_WAIT_MAX, known).await {
@@ -45,10 +47,10 @@ impl JoinApi {
         }
     }
 
-    fn check_version(&self, request: &v1::JoinRequest) -> Result<(), Status> {
+    fn check_version(&self, request: &v1::JoinRequest) -> Result<(), Error> {
         let supported = request.max_cluster_version.max(version::FIRST);
         match self.controller.state().version {
-            needed if needed > supported => Err(Status::failed_precondition(format!(
+            needed if needed > supported => Err(Error::refused(format!(
                 "controller {} is too old: it supports cluster version {supported}, and the cluster has {needed}; \
                  upgrade it, and join with the same token",
                 request.name
@@ -61,14 +63,14 @@ impl JoinApi {
         files: &IdentityFiles,
         identity: &Identity,
         csr: &VerifiedCsr,
-    ) -> Result<String, Status> {
+    ) -> Result<String, Error> {
         let ca = files.ca().ok_or_else(|| {
-            Status::internal("this controller does not hold the CA's key; restore ca-key.pem")
+            Error::internal("this controller does not hold the CA's key; restore ca-key.pem")
         })?;
         let validity = Validity::days(SystemTime::now(), CERTIFICATE_DAYS);
         let issued = ca.issue(identity, csr, validity);
         let issued =
-            issued.map_err(|error| Status::internal(format!("sign the certificate: {error}")))?;
+            issued.map_err(|error| Error::internal(format!("sign the certificate: {error}")))?;
         Ok(issued.pem().to_owned())
     }
 }
@@ -82,16 +84,15 @@ impl Join for JoinApi {
         let peer = request.extensions().get::<ConnectInfo>().cloned();
         let message = request.into_inner();
         let csr = VerifiedCsr::parse(&message.certificate_request)
-            .map_err(|error| Status::invalid_argument(format!("certificate request: {error}")))?;
+            .map_err(|error| Error::invalid(format!("certificate request: {error}")))?;
         let peer =
-            peer.ok_or_else(|| Status::unauthenticated("the connection has no client key"))?;
-        csr.check_peer(&peer).map_err(|error| Status::unauthenticated(error.to_string()))?;
-        let secret = JoinSecret::from_wire(&message.secret).map_err(|_| {
-            Status::permission_denied("the join token does not belong to this cluster")
-        })?;
+            peer.ok_or_else(|| Error::unauthenticated("the connection has no client key"))?;
+        csr.check_peer(&peer).map_err(|error| Error::unauthenticated(error.to_string()))?;
+        let secret = JoinSecret::from_wire(&message.secret)
+            .map_err(|_| Error::denied("the join token does not belong to this cluster"))?;
         let role = member_role(&message.role)?;
         self.require_leader().await?;
-        check_name(&message.name).map_err(Status::invalid_argument)?;
+        check_name(&message.name).map_err(Error::invalid)?;
         // Hold this lock until the commit, so that neither the cluster version nor the join token changes after the
         // checks below.
         let _turn = self.controller.version_turn.lock().await;
@@ -109,17 +110,13 @@ impl Join for JoinApi {
             Some(id) => id,
             None => self.admit(&join, &message).await?,
         };
-        self.welcome(role, id, message.name, &csr).map(Response::new)
+        Ok(Response::new(self.welcome(role, id, message.name, &csr)?))
     }
 }
 
 impl JoinApi {
     /// Redeems the token, and returns the new member's ID.
-    async fn admit(
-        &self,
-        join: &JoinAttempt<'_>,
-        message: &v1::JoinRequest,
-    ) -> Result<u64, Status> {
+    async fn admit(&self, join: &JoinAttempt<'_>, message: &v1::JoinRequest) -> Result<u64, Error> {
         let JoinAttempt { token_hash: hash, key_hash, role, name, address, ports } = *join;
         // Validate before proposing, so that rejected requests cannot fill the log.
         let now = self.controller.clock.now_ms();
@@ -134,7 +131,7 @@ impl JoinApi {
         if message.max_cluster_version < version::MAINTENANCE
             && self.controller.state().authorities.rotation.is_some()
         {
-            return Err(Status::failed_precondition(format!(
+            return Err(Error::refused(format!(
                 "{name} is too old to join while the CA is being rotated; upgrade it, and join with the same token"
             )));
         }
@@ -161,7 +158,7 @@ impl JoinApi {
         };
         match commit(&self.controller, change).await? {
             Outcome::Member(id) => Ok(id),
-            _ => Err(Status::internal("the token was redeemed, but no member was created")),
+            _ => Err(Error::internal("the token was redeemed, but no member was created")),
         }
     }
 
@@ -171,7 +168,7 @@ impl JoinApi {
         id: u64,
         name: String,
         csr: &VerifiedCsr,
-    ) -> Result<v1::JoinReply, Status> {
+    ) -> Result<v1::JoinReply, Error> {
         let member = &self.controller.member;
         let identity = Identity { cluster: member.cluster_id, role: role.into(), id, name };
         let files = self.controller.files();
@@ -204,19 +201,19 @@ impl JoinApi {
     }
 }
 
-fn member_role(word: &str) -> Result<MemberRole, Status> {
+fn member_role(word: &str) -> Result<MemberRole, Error> {
     MemberRole::from_word(word)
-        .ok_or_else(|| Status::invalid_argument(format!("`{word}` is not controller or agent")))
+        .ok_or_else(|| Error::invalid(format!("`{word}` is not controller or agent")))
 }
 
-fn address(text: &str) -> Result<String, Status> {
+fn address(text: &str) -> Result<String, Error> {
     match text.parse::<std::net::IpAddr>() {
         Ok(ip) => Ok(ip.to_string()),
-        Err(_) => Err(Status::invalid_argument(format!("`{text}` is not an IP address"))),
+        Err(_) => Err(Error::invalid(format!("`{text}` is not an IP address"))),
     }
 }
 
-fn ports(ports: Option<v1::Ports>) -> Result<Ports, Status> {
-    let ports = ports.ok_or_else(|| Status::invalid_argument("the field `ports` is missing"))?;
+fn ports(ports: Option<v1::Ports>) -> Result<Ports, Error> {
+    let ports = ports.ok_or_else(|| Error::invalid("the field `ports` is missing"))?;
     Ok(Ports::try_from(ports)?)
 }

@@ -11,19 +11,20 @@ use bellwether_core::fencing::storage_access::{AccessReport, Beat, to_watch};
 use bellwether_core::fencing::watchdog::Promise;
 use bellwether_core::members::contact::{Contact, Next};
 use bellwether_core::observe::VmReport;
-use bellwether_member::{MemberRole, not_started};
+use bellwether_member::MemberRole;
 use bellwether_pki::caller;
+use bellwether_proto::v1;
 use bellwether_proto::v1::nodes_server::Nodes;
-use bellwether_proto::{REMOVED_KEY, v1};
 use bellwether_types::{
     Balloon, BootId, Epoch, FencingMethod, NodeId, Processor, VmId, VmState, WatchdogBound,
 };
-use tonic::metadata::MetadataValue;
-use tonic::{Request, Response, Status};
+use tonic::Status;
+use tonic::{Request, Response};
 
 use super::confirmations::Confirmations;
 use crate::base::commit::{commit, confirm};
 use crate::base::controller::Controller;
+use crate::base::error::{Detail, Error, not_started};
 use crate::base::{pace, view};
 
 /// The most incarnations (VMMs) that one report may name.
@@ -52,7 +53,7 @@ impl NodesApi {
 
     /// Asks a quorum to confirm this leader, and returns the confirmed term. The check may be delayed by up to `gap`,
     /// so that several renewals can share one check.
-    async fn confirmed_term(&self, gap: Duration) -> Result<u64, Status> {
+    async fn confirmed_term(&self, gap: Duration) -> Result<u64, Error> {
         if gap.is_zero() {
             return Ok(confirm(&self.controller).await?.term);
         }
@@ -77,7 +78,7 @@ impl NodesApi {
 
     /// Processes an agent's message. [`Contact`] decides each next step, such as a leadership check or a commit, and
     /// this function carries out those steps until there is a reply.
-    async fn take(&self, mut contact: Contact, gap: Duration) -> Result<Answer, Status> {
+    async fn take(&self, mut contact: Contact, gap: Duration) -> Result<Answer, Error> {
         loop {
             let now = self.controller.clock.now_ms();
             let next = contact.next(&self.controller.state(), &mut self.controller.observed(), now);
@@ -107,7 +108,7 @@ impl NodesApi {
         node: NodeId,
         boot_id: BootId,
         processor: Processor,
-    ) -> Result<(), Status> {
+    ) -> Result<(), Error> {
         let is_known = self
             .controller
             .state()
@@ -143,7 +144,7 @@ impl Nodes for NodesApi {
         let message = request.into_inner();
         let boot_id = boot_id(&message.boot_id)?;
         let reply = super::leave::leave(&self.controller, node, boot_id, message.timeout_ms);
-        reply.await.map(Response::new)
+        Ok(Response::new(reply.await?))
     }
 
     async fn register(
@@ -161,13 +162,14 @@ impl Nodes for NodesApi {
         };
         let vms = reports(message.vms)?;
         if message.address.parse::<std::net::IpAddr>().is_err() {
-            return Err(Status::invalid_argument(format!(
+            return Err(Error::invalid(format!(
                 "the address `{}` of the node is not an IP address",
                 message.address
-            )));
+            ))
+            .into());
         }
         let agent_port = u16::try_from(message.agent_port)
-            .map_err(|_| Status::invalid_argument("agent_port is not a valid port number"))?;
+            .map_err(|_| Error::invalid("agent_port is not a valid port number"))?;
         let registration = Registration {
             node,
             name: identity.name,
@@ -187,11 +189,11 @@ impl Nodes for NodesApi {
             commit(&self.controller, change).await?;
         }
         let contact = Contact::registration(registration, message.nonce, vms);
-        let answer = self.take(contact, Duration::ZERO).await.map_err(|mut status| {
+        let answer = self.take(contact, Duration::ZERO).await.map_err(|error| {
             if self.controller.was_removed(MemberRole::Agent, node.0) {
-                status.metadata_mut().insert(REMOVED_KEY, MetadataValue::from_static("true"));
+                return error.with_detail(Detail::NodeRemoved);
             }
-            status
+            error
         })?;
         if let Some(processor) = processor.filter(|_| answer.known.is_none()) {
             self.note_cpu(node, boot_id, processor).await?;
@@ -272,14 +274,14 @@ fn promise(reported: v1::Watchdog) -> Promise {
     }
 }
 
-fn access(reported: v1::StorageAccess) -> Result<(AccessReport, Vec<Beat>), Status> {
+fn access(reported: v1::StorageAccess) -> Result<(AccessReport, Vec<Beat>), Error> {
     let beat = |beat: v1::Beat| {
         let v1::Beat { node, boot_id, count, leased_running } = beat;
         let (node, boot_id) = (NodeId(node), self::boot_id(&boot_id)?);
         Ok(Beat { node, boot_id, count, leased_running })
     };
     let beats = reported.beats.into_iter().take(BEATS_MAX).map(beat);
-    let beats = beats.collect::<Result<_, Status>>()?;
+    let beats = beats.collect::<Result<_, Error>>()?;
     let problem = reported.problem.chars().take(PROBLEM_LEN_MAX).collect();
     Ok((AccessReport { silent_ms: reported.silent_ms, problem }, beats))
 }
@@ -314,21 +316,22 @@ fn capabilities(names: Vec<String>) -> BTreeSet<String> {
         .collect()
 }
 
-fn boot_id(text: &str) -> Result<BootId, Status> {
-    text.parse().map_err(|_| Status::invalid_argument(format!("boot_id `{text}` is not a UUID")))
+fn boot_id(text: &str) -> Result<BootId, Error> {
+    text.parse().map_err(|_| Error::invalid(format!("boot_id `{text}` is not a UUID")))
 }
 
-fn reports(vms: Vec<v1::VmObservation>) -> Result<Vec<VmReport>, Status> {
+fn reports(vms: Vec<v1::VmObservation>) -> Result<Vec<VmReport>, Error> {
     if vms.len() > REPORT_VMS_MAX {
-        return Err(Status::invalid_argument(format!("a report of {} VMs is too long", vms.len())));
+        return Err(Error::invalid(format!("a report of {} VMs is too long", vms.len())));
     }
     vms.into_iter().map(report).collect()
 }
 
-fn report(seen: v1::VmObservation) -> Result<VmReport, Status> {
-    let vm = seen.vm_id.parse().map_err(|_| {
-        Status::invalid_argument(format!("vm_id `{}` of a report is not a UUID", seen.vm_id))
-    })?;
+fn report(seen: v1::VmObservation) -> Result<VmReport, Error> {
+    let vm = seen
+        .vm_id
+        .parse()
+        .map_err(|_| Error::invalid(format!("vm_id `{}` of a report is not a UUID", seen.vm_id)))?;
     // Accept an unknown state, which a newer agent may report. Refusing the renewal would cause a failover of all the
     // agent's VMs.
     let state = VmState::from_word(&seen.state).unwrap_or(VmState::Unknown);

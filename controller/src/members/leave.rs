@@ -5,10 +5,10 @@ use bellwether_core::maintenance::shutdown::{Departure, ShutdownChange};
 use bellwether_core::members::voters::controller_on;
 use bellwether_proto::v1;
 use bellwether_types::{BootId, NodeId};
-use tonic::Status;
 
 use crate::base::commit::{commit, confirm};
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 use crate::base::leadership::hand_over_to;
 
 pub async fn leave(
@@ -16,7 +16,7 @@ pub async fn leave(
     node: NodeId,
     boot_id: BootId,
     timeout_ms: u64,
-) -> Result<v1::LeaveReply, Status> {
+) -> Result<v1::LeaveReply, Error> {
     confirm(controller).await?;
     if departure(controller, node, boot_id)? == Departure::Unannounced {
         let change = ShutdownChange::Leave { node, boot_id, timeout_ms };
@@ -27,20 +27,20 @@ pub async fn leave(
         Departure::Waiting { own, others } => {
             v1::LeaveReply { done: String::new(), vms: own as u64, other_vms: others as u64 }
         }
-        Departure::Unannounced => return Err(Status::aborted("the node has just been resumed")),
+        Departure::Unannounced => return Err(Error::aborted("the node has just been resumed")),
     };
     move_leadership(controller).await;
     Ok(reply)
 }
 
-fn departure(controller: &Controller, id: NodeId, boot_id: BootId) -> Result<Departure, Status> {
+fn departure(controller: &Controller, id: NodeId, boot_id: BootId) -> Result<Departure, Error> {
     let state = controller.state();
     let Some(node) = state.nodes.get(&id).filter(|node| node.boot_id == Some(boot_id)) else {
         return Ok(Departure::Free("its agent has not registered in this boot"));
     };
     match state.departure(node) {
         Departure::Unannounced | Departure::Waiting { .. } if !node.is_online() => {
-            Err(Status::unavailable("the agent on this host does not answer"))
+            Err(Error::unavailable("the agent on this host does not answer"))
         }
         departure => Ok(departure),
     }

@@ -1,79 +1,85 @@
 //! Removes nodes and controllers from the cluster permanently.
 
+use std::sync::Arc;
+
 use bellwether_core::Member;
 use bellwether_core::command::Change;
 use bellwether_core::placement::planner::reserve_warnings;
-use bellwether_member::not_started;
 use bellwether_proto::v1;
 use bellwether_types::{MemberRole, NodeId};
-use tonic::Status;
 
 use super::cluster;
 use crate::base::commit::commit;
+use crate::base::controller::Controller;
+use crate::base::error::{Error, not_started};
 use crate::base::leadership::hand_over;
-use crate::scope::handler::AdminApi;
+use crate::members::cluster::cluster_status;
+use crate::scope::Requester;
+use crate::scope::lookup::find_node;
 
-impl AdminApi {
-    /// Removes a member from the state. For a controller, the leader then removes the Raft voter (`voters.rs`).
-    pub async fn remove_member(
-        &self,
-        request: v1::RemoveMemberRequest,
-        by: String,
-    ) -> Result<v1::ClusterStatus, Status> {
-        let (role, id) = match MemberRole::from_word(&request.role) {
-            Some(role @ MemberRole::Agent) => (role, self.find_node(&request.member)?.id.0),
-            Some(role @ MemberRole::Controller) => {
-                (role, self.dispensable_controller(&request.member).await?)
-            }
-            None => {
-                let text = format!("`{}` is not controller or agent", request.role);
-                return Err(Status::invalid_argument(text));
-            }
-        };
-        let mut warnings = Vec::new();
-        if role == MemberRole::Agent {
-            warnings = self.controller.state().removal_warnings(NodeId(id));
+/// Removes a member from the state. For a controller, the leader then removes the Raft voter (`voters.rs`).
+pub async fn remove_member(
+    controller: &Arc<Controller>,
+    _: &Requester,
+    request: v1::RemoveMemberRequest,
+    by: String,
+) -> Result<v1::ClusterStatus, Error> {
+    let (role, id) = match MemberRole::from_word(&request.role) {
+        Some(role @ MemberRole::Agent) => (role, find_node(controller, &request.member)?.id.0),
+        Some(role @ MemberRole::Controller) => {
+            (role, dispensable_controller(controller, &request.member).await?)
         }
-        commit(&self.controller, Change::RemoveMember { role, id, by }).await?;
-        warnings.extend(reserve_warnings(&self.controller.state()));
-        Ok(v1::ClusterStatus { warnings, ..self.cluster_status() })
-    }
-
-    /// Finds a controller that can be removed without losing the quorum. If that controller is the leader, this
-    /// function transfers the leadership, and the client has to repeat the request.
-    async fn dispensable_controller(&self, name: &str) -> Result<u64, Status> {
-        let (leaver, others) = self.without(name)?;
-        check_quorum(&leaver.name, &others)?;
-        if leaver.id == self.controller.member.id.0 {
-            hand_over(&self.controller.raft).await;
-            return Err(not_started(format!(
-                "{} was the leader and has to hand over first",
-                leaver.name
-            )));
+        None => {
+            let text = format!("`{}` is not controller or agent", request.role);
+            return Err(Error::invalid(text));
         }
-        Ok(leaver.id)
+    };
+    let mut warnings = Vec::new();
+    if role == MemberRole::Agent {
+        warnings = controller.state().removal_warnings(NodeId(id));
     }
+    commit(controller, Change::RemoveMember { role, id, by }).await?;
+    warnings.extend(reserve_warnings(&controller.state()));
+    Ok(v1::ClusterStatus { warnings, ..cluster_status(controller) })
+}
 
-    /// Finds a controller by its name or ID, and returns it with the status of the other voters.
-    fn without(&self, name: &str) -> Result<(Member, Vec<v1::ControllerStatus>), Status> {
-        let state = self.controller.state();
-        let is_meant = |member: &&Member| member.name == name || name.parse() == Ok(member.id);
-        let leaver = state.controllers.values().find(is_meant).cloned().ok_or_else(|| {
-            Status::not_found(format!("there is no controller `{name}`; see `bell cluster status`"))
-        })?;
-        let all = cluster::controllers(&self.controller, &state, &self.controller.raft.status());
-        let leaver_id = leaver.id;
-        let is_other = move |other: &v1::ControllerStatus| {
-            other.voter && other.member.as_ref().is_some_and(|member| member.id != leaver_id)
-        };
-        Ok((leaver, all.into_iter().filter(is_other).collect()))
+/// Finds a controller that can be removed without losing the quorum. If that controller is the leader, this
+/// function transfers the leadership, and the client has to repeat the request.
+async fn dispensable_controller(controller: &Arc<Controller>, name: &str) -> Result<u64, Error> {
+    let (leaver, others) = members_without(controller, name)?;
+    check_quorum(&leaver.name, &others)?;
+    if leaver.id == controller.member.id.0 {
+        hand_over(&controller.raft).await;
+        return Err(not_started(format!(
+            "{} was the leader and has to hand over first",
+            leaver.name
+        )));
     }
+    Ok(leaver.id)
+}
+
+/// Finds a controller by its name or ID, and returns it with the status of the other voters.
+fn members_without(
+    controller: &Arc<Controller>,
+    name: &str,
+) -> Result<(Member, Vec<v1::ControllerStatus>), Error> {
+    let state = controller.state();
+    let is_meant = |member: &&Member| member.name == name || name.parse() == Ok(member.id);
+    let leaver = state.controllers.values().find(is_meant).cloned().ok_or_else(|| {
+        Error::not_found(format!("there is no controller `{name}`; see `bell cluster status`"))
+    })?;
+    let all = cluster::controllers(controller, &state, &controller.raft.status());
+    let leaver_id = leaver.id;
+    let is_other = move |other: &v1::ControllerStatus| {
+        other.voter && other.member.as_ref().is_some_and(|member| member.id != leaver_id)
+    };
+    Ok((leaver, all.into_iter().filter(is_other).collect()))
 }
 
 /// Checks that the remaining controllers have a quorum. Otherwise nobody could repair the cluster afterwards.
-fn check_quorum(leaver: &str, others: &[v1::ControllerStatus]) -> Result<(), Status> {
+fn check_quorum(leaver: &str, others: &[v1::ControllerStatus]) -> Result<(), Error> {
     if others.is_empty() {
-        return Err(Status::failed_precondition(format!(
+        return Err(Error::refused(format!(
             "cannot remove {leaver}: it is the only voting controller. Join another controller, \
              and wait until `bell cluster status` shows it as follower"
         )));
@@ -86,7 +92,7 @@ fn check_quorum(leaver: &str, others: &[v1::ControllerStatus]) -> Result<(), Sta
     if silent.len() * 2 < others.len() {
         return Ok(());
     }
-    Err(Status::failed_precondition(format!(
+    Err(Error::refused(format!(
         "removing {leaver} would leave the controllers without a quorum: {} unreachable. Remove \
          unreachable controllers first, or join another controller",
         match silent.as_slice() {

@@ -5,11 +5,11 @@ use std::time::Duration;
 use bellwether_core::State;
 use bellwether_core::placement::balance::{self, INTERVAL_MS, Loads, Mode, Plan};
 use tokio::sync::MutexGuard;
-use tonic::Status;
 
 use super::blocking;
 use crate::base::commit::commit;
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 use crate::monitor::Usage;
 
 /// Takes the balancer's lock. Hold it from planning until the plan's migrations have begun, so that two plans never
@@ -18,7 +18,7 @@ pub async fn turn(controller: &Controller) -> MutexGuard<'_, ()> {
     controller.part::<Usage>().balancing.lock().await
 }
 
-pub async fn plan(controller: &Controller, mode: Mode) -> Result<Plan, Status> {
+pub async fn plan(controller: &Controller, mode: Mode) -> Result<Plan, Error> {
     decide(controller, move |state, loads, now| balance::plan(state, loads, mode, now)).await
 }
 
@@ -34,7 +34,7 @@ pub(super) async fn run_automatic(controller: &Controller) {
     }
 }
 
-async fn run(controller: &Controller) -> Result<(), Status> {
+async fn run(controller: &Controller) -> Result<(), Error> {
     let (_turn, timing) = (turn(controller).await, controller.timing.clone());
     let changes = move |state: &State, loads: &Loads, now: u64| {
         balance::automatic(state, loads, &timing, now)
@@ -48,7 +48,7 @@ async fn run(controller: &Controller) -> Result<(), Status> {
 async fn decide<T: Send + 'static>(
     controller: &Controller,
     decision: impl FnOnce(&State, &Loads, u64) -> T + Send + 'static,
-) -> Result<T, Status> {
+) -> Result<T, Error> {
     let loads = controller.observed().loads.clone();
     let (state, now) = (controller.state_to_keep(), controller.clock.now_ms());
     blocking(move || decision(&state, &loads, now)).await

@@ -9,11 +9,11 @@ use bellwether_core::tasks::cluster_task::AnyTask;
 use bellwether_proto::v1;
 use futures::stream;
 use tokio::time::{Instant, sleep};
-use tonic::Status;
 
 use crate::base::caller::Caller;
 use crate::base::commit::confirm;
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 use crate::base::rpc::BoxStream;
 use crate::base::view;
 use crate::scope::{self, Scope};
@@ -52,12 +52,12 @@ pub fn watch(
         Watcher { controller, caller, after, sent: None, has_running: false, confirmed_at };
     Box::pin(stream::try_unfold(watcher, |mut watcher| async move {
         let change = watcher.next().await?;
-        Ok::<_, Status>(Some((change, watcher)))
+        Ok::<_, Error>(Some((change, watcher)))
     }))
 }
 
 impl Watcher {
-    async fn next(&mut self) -> Result<v1::ClusterChange, Status> {
+    async fn next(&mut self) -> Result<v1::ClusterChange, Error> {
         while let Some((sent, sent_at)) = self.sent {
             sleep(INTERVAL).await;
             // Confirm the leadership regularly. A partitioned leader does not know that it is partitioned, and would

@@ -23,20 +23,21 @@ pub mod space;
 mod tally;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bellwether_core::readiness::Survey;
 use bellwether_proto::v1;
 use bellwether_proto::v1::monitoring_server::{Monitoring, MonitoringServer};
 use bellwether_types::text::excerpt;
+use parking_lot::Mutex;
 use tokio::time::sleep;
-use tonic::Status;
 use tonic::service::Routes;
 
 use crate::base::caller::Caller;
 use crate::base::controller::Controller;
-use crate::base::lock;
+use crate::base::error::Error;
+use crate::base::rpc::Replies;
 use crate::base::rpc::{BoxStream, serve};
 use crate::certificates::{self, Expiring};
 use crate::scope;
@@ -68,13 +69,13 @@ pub struct Usage {
 
 impl Usage {
     pub fn note_space(&self, storage: &str, now_ms: u64, space: v1::StorageSpace) {
-        let mut known = lock(&self.space);
+        let mut known = self.space.lock();
         known.retain(|_, (at_ms, _)| now_ms.saturating_sub(*at_ms) <= SPACE_AGE_MS_MAX);
         known.insert(storage.to_owned(), (now_ms, space));
     }
 
     fn space(&self, storage: &str, now_ms: u64) -> Option<v1::StorageSpace> {
-        let (at_ms, space) = *lock(&self.space).get(storage)?;
+        let (at_ms, space) = *self.space.lock().get(storage)?;
         (now_ms.saturating_sub(at_ms) <= SPACE_AGE_MS_MAX).then_some(space)
     }
 }
@@ -83,9 +84,9 @@ impl Usage {
 pub async fn run_collectors(controller: Arc<Controller>) {
     // Reset the counters from any earlier term in which this controller led, because Prometheus has since scraped
     // another leader's counters.
-    *lock(&controller.part::<Usage>().history) = history::History::default();
-    *lock(&controller.part::<Usage>().tally) = tally::Tally::new(&controller.state());
-    *lock(&controller.part::<Readiness>().survey) = Survey::default();
+    *controller.part::<Usage>().history.lock() = history::History::default();
+    *controller.part::<Usage>().tally.lock() = tally::Tally::new(&controller.state());
+    *controller.part::<Readiness>().survey.lock() = Survey::default();
     tokio::join!(
         poll::poll_nodes(&controller),
         balancer::run_automatic(&controller),
@@ -101,7 +102,7 @@ async fn watch_certificates(controller: &Controller) {
     sleep(CERTIFICATES_DELAY).await;
     loop {
         let expiring = certificates::expiring(controller).await;
-        *lock(&controller.part::<Usage>().expiring) = expiring;
+        *controller.part::<Usage>().expiring.lock() = expiring;
         sleep(CERTIFICATES_INTERVAL).await;
     }
 }
@@ -109,9 +110,9 @@ async fn watch_certificates(controller: &Controller) {
 /// Runs work that scales with the cluster's size on a blocking thread, so that it cannot delay lease renewals.
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
-) -> Result<T, Status> {
+) -> Result<T, Error> {
     let done = tokio::task::spawn_blocking(work).await;
-    done.map_err(|error| Status::internal(format!("collect the cluster's figures: {error}")))
+    done.map_err(|error| Error::internal(format!("collect the cluster's figures: {error}")))
 }
 
 pub fn add_routes(routes: Routes, controller: &Arc<Controller>) -> Routes {
@@ -124,14 +125,14 @@ struct MonitoringApi {
 
 serve! {
     impl Monitoring for MonitoringApi {
-        type WatchClusterStream = BoxStream<v1::ClusterChange>;
-        type ListProtectionStream = BoxStream<v1::VmProtection>;
-        type GetMetricsStream = BoxStream<v1::MetricsText>;
+        type WatchClusterStream = Replies<v1::ClusterChange>;
+        type ListProtectionStream = Replies<v1::VmProtection>;
+        type GetMetricsStream = Replies<v1::MetricsText>;
 
         fn get_overview(v1::OverviewRequest, caller) -> v1::Overview;
-        fn list_protection(v1::ListProtectionRequest, caller) -> BoxStream<v1::VmProtection>;
-        fn watch_cluster(v1::WatchClusterRequest, caller) -> BoxStream<v1::ClusterChange>;
-        fn get_metrics(v1::MetricsRequest) -> BoxStream<v1::MetricsText>;
+        fn list_protection(v1::ListProtectionRequest, caller) -> Replies<v1::VmProtection>;
+        fn watch_cluster(v1::WatchClusterRequest, caller) -> Replies<v1::ClusterChange>;
+        fn get_metrics(v1::MetricsRequest) -> Replies<v1::MetricsText>;
         fn get_vm_usage(v1::VmRequest, caller) -> v1::UsageHistory;
         fn get_node_usage(v1::NodeUsageRequest) -> v1::UsageHistory;
     }
@@ -142,7 +143,7 @@ impl MonitoringApi {
         &self,
         _: v1::OverviewRequest,
         caller: Caller,
-    ) -> Result<v1::Overview, Status> {
+    ) -> Result<v1::Overview, Error> {
         overview::overview(&self.controller, &caller.rights).await
     }
 
@@ -150,7 +151,7 @@ impl MonitoringApi {
         &self,
         request: v1::ListProtectionRequest,
         caller: Caller,
-    ) -> Result<BoxStream<v1::VmProtection>, Status> {
+    ) -> Result<BoxStream<v1::VmProtection>, Error> {
         protection::list(Arc::clone(&self.controller), scope::Scope::viewing(&caller), request)
             .await
     }
@@ -159,14 +160,14 @@ impl MonitoringApi {
         &self,
         request: v1::WatchClusterRequest,
         caller: Caller,
-    ) -> Result<BoxStream<v1::ClusterChange>, Status> {
+    ) -> Result<BoxStream<v1::ClusterChange>, Error> {
         Ok(changes::watch(Arc::clone(&self.controller), caller, request.after))
     }
 
     async fn get_metrics(
         &self,
         _: v1::MetricsRequest,
-    ) -> Result<BoxStream<v1::MetricsText>, Status> {
+    ) -> Result<BoxStream<v1::MetricsText>, Error> {
         metrics::cluster_metrics(Arc::clone(&self.controller)).await
     }
 
@@ -174,9 +175,9 @@ impl MonitoringApi {
         &self,
         request: v1::VmRequest,
         caller: Caller,
-    ) -> Result<v1::UsageHistory, Status> {
+    ) -> Result<v1::UsageHistory, Error> {
         let id = scope::find_vm(&caller, &self.controller.state(), &request.vm)?.id;
-        let history = lock(&self.controller.part::<Usage>().history);
+        let history = self.controller.part::<Usage>().history.lock();
         let now_ms = self.controller.clock.now_ms();
         Ok(history.vms.get(&id).map(|vm| vm.chart.samples(now_ms)).unwrap_or_default())
     }
@@ -184,13 +185,13 @@ impl MonitoringApi {
     async fn get_node_usage(
         &self,
         request: v1::NodeUsageRequest,
-    ) -> Result<v1::UsageHistory, Status> {
+    ) -> Result<v1::UsageHistory, Error> {
         let id = self.controller.state().find_node(&request.node).map(|node| node.id);
         let id = id.ok_or_else(|| {
             let name = excerpt(&request.node);
-            Status::not_found(format!("there is no node `{name}`; see `bell node list`"))
+            Error::not_found(format!("there is no node `{name}`; see `bell node list`"))
         })?;
-        let history = lock(&self.controller.part::<Usage>().history);
+        let history = self.controller.part::<Usage>().history.lock();
         let now_ms = self.controller.clock.now_ms();
         Ok(history.nodes.get(&id).map(|node| node.chart.samples(now_ms)).unwrap_or_default())
     }

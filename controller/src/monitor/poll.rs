@@ -8,13 +8,12 @@ use bellwether_proto::v1::host_usage_client::HostUsageClient;
 use bellwether_types::{NodeId, VmId};
 use futures::{StreamExt, stream};
 use tokio::time::{Instant, sleep_until};
-use tonic::{Code, Status};
 
 use super::history::{Reading, Totals};
 use crate::base::agents::within;
 use crate::base::controller::Controller;
+use crate::base::error::{Error, ErrorKind};
 use crate::base::links::Use;
-use crate::base::lock;
 use crate::monitor::Usage;
 
 const INTERVAL_MS_MIN: u64 = 5_000;
@@ -56,17 +55,17 @@ async fn poll(controller: &Controller, node: NodeId) {
     match ask(controller, node).await {
         Ok(host) => record(controller, node, host),
         // An agent of an earlier release does not implement this RPC.
-        Err(status) if status.code() == Code::Unimplemented => {}
+        Err(status) if status.kind() == ErrorKind::Unsupported => {}
         Err(status) => {
             tracing::debug!(node_id = node.0, error = status.message(), "cannot read the counters");
         }
     }
 }
 
-async fn ask(controller: &Controller, id: NodeId) -> Result<v1::HostCounters, Status> {
+async fn ask(controller: &Controller, id: NodeId) -> Result<v1::HostCounters, Error> {
     let channel = controller.state().nodes.get(&id).map(|it| controller.links.host(it, Use::Bulk));
-    let channel = channel.ok_or_else(|| Status::not_found("the node was removed"))?;
-    let mut client = HostUsageClient::new(channel.map_err(Status::unavailable)?);
+    let channel = channel.ok_or_else(|| Error::not_found("the node was removed"))?;
+    let mut client = HostUsageClient::new(channel.map_err(Error::unavailable)?);
     let reply = client.get_host_counters(within(TIMEOUT, v1::HostCountersRequest {})).await?;
     Ok(reply.into_inner())
 }
@@ -92,13 +91,13 @@ fn record(controller: &Controller, node: NodeId, mut host: v1::HostCounters) {
     let readings = vmms.into_iter().filter_map(reading).collect();
     let (cpus, valid_ms) = (host.cpus, MISSED_POLLS_MAX * interval_ms(&state));
     drop(state);
-    let used = lock(&controller.part::<Usage>().history).record(node, at_ms, host, readings);
+    let used = controller.part::<Usage>().history.lock().record(node, at_ms, host, readings);
     controller.observed().loads.record_report(node, cpus, used, (at_ms, valid_ms));
 }
 
 async fn prune(controller: &Controller) {
     let (vms, mut deleted_nodes): (Vec<VmId>, Vec<NodeId>) = {
-        let history = lock(&controller.part::<Usage>().history);
+        let history = controller.part::<Usage>().history.lock();
         (history.vms.keys().copied().collect(), history.nodes.keys().copied().collect())
     };
     deleted_nodes.retain(|id| !controller.state().nodes.contains_key(id));
@@ -107,7 +106,7 @@ async fn prune(controller: &Controller) {
         deleted_vms.extend(deleted(&controller.state(), ids));
         tokio::task::yield_now().await;
     }
-    lock(&controller.part::<Usage>().history).prune(&deleted_vms, &deleted_nodes);
+    controller.part::<Usage>().history.lock().prune(&deleted_vms, &deleted_nodes);
 }
 
 fn deleted(state: &State, ids: &[VmId]) -> Vec<VmId> {

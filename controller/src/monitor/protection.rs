@@ -16,7 +16,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use super::{blocking, scan};
 use crate::backup::health;
 use crate::base::controller::Controller;
-use crate::base::lock;
+use crate::base::error::Error;
 use crate::base::rpc::BoxStream;
 use crate::dr;
 use crate::scope::Scope;
@@ -74,7 +74,7 @@ impl<'a> Protections<'a> {
     fn failover(&self, state: &State, vm: &Vm) -> Status {
         let host = vm.runs_on().and_then(|node| self.hosts.get(&node)).copied().unwrap_or_default();
         let on_ceph = vm.runs_on().filter(|_| state.uses_ceph(vm));
-        let survey = lock(&self.controller.part::<Readiness>().survey);
+        let survey = self.controller.part::<Readiness>().survey.lock();
         let status = survey.status(state, vm, host, self.now_ms);
         if status.is_ready()
             && let Some(Err(why)) = on_ceph.map(|it| state.check_ceph_survives(it))
@@ -181,10 +181,10 @@ pub async fn list(
     controller: Arc<Controller>,
     scope: Scope,
     request: v1::ListProtectionRequest,
-) -> Result<BoxStream<v1::VmProtection>, tonic::Status> {
+) -> Result<BoxStream<v1::VmProtection>, Error> {
     if request.vms.len() > NAMED_MAX {
         let text = format!("name at most {NAMED_MAX} VMs, or none to get all");
-        return Err(tonic::Status::invalid_argument(text));
+        return Err(Error::invalid(text));
     }
     let state = controller.state();
     let sees_replicas = scope.has(permission(Protection::Replication), "");
@@ -202,7 +202,7 @@ async fn describe_all(
     controller: Arc<Controller>,
     scope: Scope,
     request: v1::ListProtectionRequest,
-) -> Result<Vec<v1::VmProtection>, tonic::Status> {
+) -> Result<Vec<v1::VmProtection>, Error> {
     // The tests put load on the whole cluster, so a user with rights on only some pools gets the latest stored results
     // instead.
     let may_test = request.test && scope.has(Permission::ClusterView, "");
@@ -230,13 +230,13 @@ async fn describe_all(
             });
             all.extend(replicas);
         }
-        Ok::<_, tonic::Status>(all)
+        Ok::<_, Error>(all)
     };
     blocking(list).await?
 }
 
 /// Runs the tests now, and returns a message for each VM protection that would fail or whose status is unknown.
-pub async fn problems(controller: &Arc<Controller>) -> Result<Vec<String>, tonic::Status> {
+pub async fn problems(controller: &Arc<Controller>) -> Result<Vec<String>, Error> {
     let (tests, controller) = (Tests::run(controller).await, Arc::clone(controller));
     blocking(move || {
         let protections = Protections { tests, ..Protections::new(&controller) };

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bellwether_core::storage::catalog::{CatalogChange, is_low};
-use tonic::Status;
 
 use super::Usage;
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 use crate::base::files;
 
 pub const SPACE_INTERVAL: Duration = Duration::from_secs(10);
@@ -28,7 +28,7 @@ pub async fn watch_space(controller: Arc<Controller>) {
     }
 }
 
-pub async fn note_space(controller: &Controller, name: &str) -> Result<(), Status> {
+pub async fn note_space(controller: &Controller, name: &str) -> Result<(), Error> {
     let storage = controller.state().storage(name).map_err(crate::base::commit::refusal)?;
     let space = crate::storage::storages::space(controller, &storage).await?;
     controller.part::<Usage>().note_space(name, controller.clock.now_ms(), space);

@@ -8,7 +8,6 @@ use bellwether_types::TaskId;
 use prometheus_client::metrics::histogram::Histogram;
 
 use crate::base::controller::Controller;
-use crate::base::lock;
 use crate::base::pace::Changes;
 use crate::monitor::Usage;
 use crate::vms::forecast::LastContacts;
@@ -95,8 +94,8 @@ pub async fn count_ended_tasks(controller: &Controller) {
     let mut changes = Changes::of(controller);
     loop {
         changes.rest(true, INTERVAL).await;
-        let first = TaskId(lock(&controller.part::<Usage>().tally).next_task);
-        lock(&controller.part::<Usage>().tally).update(&controller.state());
+        let first = TaskId(controller.part::<Usage>().tally.lock().next_task);
+        controller.part::<Usage>().tally.lock().update(&controller.state());
         LastContacts::update(controller, first);
     }
 }

@@ -2,7 +2,7 @@
 //! repairs whatever a node has lost.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bellwether_core::network::Overlay;
@@ -13,12 +13,13 @@ use bellwether_proto::v1::host_networks_client::HostNetworksClient;
 use bellwether_raft::StateView;
 use bellwether_types::capability::NETWORKS;
 use bellwether_types::{BootId, NodeId};
+use parking_lot::Mutex;
 use tokio::time::Instant;
-use tonic::Status;
 
 use super::cache::{Computed, Freshness};
 use crate::base::agents::within;
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 use crate::base::jobs::BackgroundJobs;
 use crate::base::links::Use;
 use crate::base::pace::Changes;
@@ -56,15 +57,11 @@ pub struct NetworkCache {
     sent: Mutex<BTreeMap<NodeId, Arc<tokio::sync::Mutex<Option<Sent>>>>>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl NetworkCache {
     /// The configuration, with the term and the index of the log entry that it is based on.
     fn desired(&self, view: &StateView, freshness: Freshness) -> (Arc<Desired>, (u64, u64)) {
         let at = view.last_applied.map_or((0, 0), |at| (at.term, at.index));
-        let mut computed = lock(&self.computed);
+        let mut computed = self.computed.lock();
         computed.refresh(&view.state, at, freshness);
         (Arc::clone(&computed.desired), computed.at)
     }
@@ -76,7 +73,7 @@ impl NetworkCache {
 
     /// Forces the next [`configure`] of each node to call that node.
     pub fn forget_sent(&self) {
-        lock(&self.sent).clear();
+        self.sent.lock().clear();
     }
 }
 
@@ -142,20 +139,20 @@ async fn send(
     controller: &Controller,
     id: NodeId,
     freshness: Freshness,
-) -> Result<v1::NetworkStatus, Status> {
-    let turn = Arc::clone(lock(&controller.part::<NetworkCache>().sent).entry(id).or_default());
+) -> Result<v1::NetworkStatus, Error> {
+    let turn = Arc::clone(controller.part::<NetworkCache>().sent.lock().entry(id).or_default());
     let mut sent = turn.lock().await;
     let (channel, config, desired, boot) = {
         let view = controller.raft.view();
         let node =
-            view.state.nodes.get(&id).ok_or_else(|| Status::not_found("the node was removed"))?;
+            view.state.nodes.get(&id).ok_or_else(|| Error::not_found("the node was removed"))?;
         let (desired, (term, index)) = controller.part::<NetworkCache>().desired(&view, freshness);
         if let Some(sent) =
             sent.as_ref().filter(|sent| sent.is_current(node, &desired, lease(controller)))
         {
             return Ok(sent.status.clone());
         }
-        let channel = controller.links.host(node, Use::Commands).map_err(Status::unavailable)?;
+        let channel = controller.links.host(node, Use::Commands).map_err(Error::unavailable)?;
         (
             channel,
             v1::NetworkConfig { term, index, ..desired.for_node(node) },
@@ -194,7 +191,7 @@ pub async fn confirm_for(
     controller: &Controller,
     node: NodeId,
     vm: &Vm,
-) -> Result<Result<(), String>, Status> {
+) -> Result<Result<(), String>, Error> {
     if filters(&controller.state(), vm).is_empty() {
         return Ok(Ok(()));
     }

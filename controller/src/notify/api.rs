@@ -8,12 +8,12 @@ use bellwether_core::version;
 use bellwether_outbound::{mail, webhook};
 use bellwether_proto::v1;
 use bellwether_proto::v1::notifications_server::{Notifications, NotificationsServer};
-use tonic::Status;
 use tonic::service::Routes;
 
 use super::{convert, outbound_status, sender, targets};
 use crate::base::commit::{commit, refusal};
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 use crate::base::rpc::serve;
 
 pub fn add_routes(routes: Routes, controller: &Arc<Controller>) -> Routes {
@@ -39,14 +39,11 @@ impl NotificationsApi {
     async fn list_notifications(
         &self,
         _: v1::ListNotificationsRequest,
-    ) -> Result<v1::ListNotificationsReply, Status> {
+    ) -> Result<v1::ListNotificationsReply, Error> {
         Ok(v1::ListNotificationsReply { notifications: targets(&self.controller) })
     }
 
-    async fn set_notification(
-        &self,
-        request: v1::Notification,
-    ) -> Result<v1::Notification, Status> {
+    async fn set_notification(&self, request: v1::Notification) -> Result<v1::Notification, Error> {
         let name = request.name.clone();
         let given = request.webhook.clone().unwrap_or_default();
         if webhook::has_login(&given.url) {
@@ -74,22 +71,19 @@ impl NotificationsApi {
         let change = NotificationChange::Set { name: name.clone(), settings };
         commit(&self.controller, Change::Notification(change)).await?;
         let stored = targets(&self.controller).into_iter().find(|target| target.name == name);
-        stored.ok_or_else(|| Status::aborted("another request has just removed the target"))
+        stored.ok_or_else(|| Error::aborted("another request has just removed the target"))
     }
 
     async fn delete_notification(
         &self,
         request: v1::NotificationRequest,
-    ) -> Result<v1::Done, Status> {
+    ) -> Result<v1::Done, Error> {
         let change = NotificationChange::Delete { name: request.name };
         commit(&self.controller, Change::Notification(change)).await?;
         Ok(v1::Done {})
     }
 
-    async fn test_notification(
-        &self,
-        request: v1::NotificationRequest,
-    ) -> Result<v1::Done, Status> {
+    async fn test_notification(&self, request: v1::NotificationRequest) -> Result<v1::Done, Error> {
         let target =
             self.controller.state().notifications.get(&request.name).cloned().map_err(refusal)?;
         let notice = sender::empty_notice(&self.controller.state());

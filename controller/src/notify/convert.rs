@@ -7,9 +7,10 @@ use bellwether_core::notifications::{
 use bellwether_core::state::{Level, State};
 use bellwether_outbound::webhook::{header_name, origin};
 use bellwether_proto::v1;
-use tonic::Status;
 
-pub fn stored(state: &State, request: v1::Notification) -> Result<TargetSettings, Status> {
+use crate::base::error::Error;
+
+pub fn stored(state: &State, request: v1::Notification) -> Result<TargetSettings, Error> {
     let v1::Notification { name, webhook, mail, level, nodes, vms, pools, text, ca_pem, .. } =
         request;
     let channel = match (webhook, mail) {
@@ -22,13 +23,13 @@ pub fn stored(state: &State, request: v1::Notification) -> Result<TargetSettings
             let password = ServerSecret { value: password };
             Channel::Mail(MailSettings { server, insecure, user, password, from, to })
         }
-        _ => return Err(Status::invalid_argument("set either `webhook` or `mail`")),
+        _ => return Err(Error::invalid("set either `webhook` or `mail`")),
     };
     let level = match level.as_str() {
         "info" => Level::Info,
         "" | "warn" => Level::Warn,
         "error" => Level::Error,
-        _ => return Err(Status::invalid_argument("the level must be info, warn or error")),
+        _ => return Err(Error::invalid("the level must be info, warn or error")),
     };
     let old = state.notifications.targets.get(&name).map(|it| it.settings.filter.vm_ids.clone());
     let (vm_ids, vms) = state.resolve_vms(vms, &old.unwrap_or_default());

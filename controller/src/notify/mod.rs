@@ -5,14 +5,14 @@ mod convert;
 mod sender;
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bellwether_core::notifications::Target;
-use bellwether_outbound::Error;
+use bellwether_outbound::Error as OutboundError;
 use bellwether_proto::v1;
-use tonic::Status;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 
 pub use self::api::add_routes;
 pub use self::sender::supervise_senders;
@@ -24,7 +24,7 @@ pub struct Deliveries(Mutex<BTreeMap<String, String>>);
 
 impl Deliveries {
     fn errors(&self) -> MutexGuard<'_, BTreeMap<String, String>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     fn last_error(&self, name: &str, target: &Target) -> Option<String> {
@@ -53,11 +53,11 @@ pub fn failing(controller: &Controller) -> Vec<(String, u64, String)> {
 
 /// Converts an error into the reply to an administrator. It is never UNAVAILABLE, which would mean that the cluster
 /// itself is unavailable.
-pub fn outbound_status(error: Error) -> Status {
+pub fn outbound_status(error: OutboundError) -> Error {
     match error {
-        Error::Invalid(text) => Status::invalid_argument(text),
-        Error::Refused(text) => Status::not_found(text),
-        Error::Failed(text) => Status::failed_precondition(format!(
+        OutboundError::Invalid(text) => Error::invalid(text),
+        OutboundError::Refused(text) => Error::not_found(text),
+        OutboundError::Failed(text) => Error::refused(format!(
             "{text}; check the settings, and that the controllers can reach the server"
         )),
     }

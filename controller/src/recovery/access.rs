@@ -4,16 +4,16 @@ use bellwether_core::command::Change;
 use bellwether_core::recovery::{AccessList, RecoveryChange};
 use bellwether_core::version;
 use bellwether_proto::v1;
-use tonic::Status;
 
 use super::backups::BackupsApi;
 use crate::base::commit::{commit, refusal};
+use crate::base::error::Error;
 
 impl BackupsApi {
     pub(super) async fn list_suspended_access(
         &self,
         _: v1::ListSuspendedAccessRequest,
-    ) -> Result<v1::SuspendedAccess, Status> {
+    ) -> Result<v1::SuspendedAccess, Error> {
         Ok(self.suspended())
     }
 
@@ -21,7 +21,7 @@ impl BackupsApi {
         &self,
         request: v1::ConfirmAccessRequest,
         by: String,
-    ) -> Result<v1::SuspendedAccess, Status> {
+    ) -> Result<v1::SuspendedAccess, Error> {
         let controller = &self.controller;
         version::require(&controller.state(), &controller.support(None), version::ADOPTION)
             .map_err(refusal)?;

@@ -14,12 +14,13 @@ use bellwether_proto::v1;
 use bellwether_proto::v1::configuration_backups_server::ConfigurationBackups;
 use futures::stream;
 use tokio::time::{Instant, sleep};
-use tonic::Status;
 
 use super::file::{self, Contents};
 use crate::base::agents::{storage, within};
 use crate::base::commit::{commit, confirm, refusal};
 use crate::base::controller::Controller;
+use crate::base::error::Error;
+use crate::base::rpc::Replies;
 use crate::base::rpc::{BoxStream, serve};
 
 /// A configuration backup is written this often even if the replicated state has not changed, because the files in the
@@ -44,10 +45,10 @@ pub struct BackupsApi {
 
 serve! {
     impl ConfigurationBackups for BackupsApi {
-        type BackUpConfigurationStream = BoxStream<v1::ConfigurationBackupPart>;
+        type BackUpConfigurationStream = Replies<v1::ConfigurationBackupPart>;
 
         fn create_recovery_key(v1::CreateRecoveryKeyRequest, by) -> v1::RecoveryKey;
-        fn back_up_configuration(v1::BackUpConfigurationRequest) -> BoxStream<v1::ConfigurationBackupPart>;
+        fn back_up_configuration(v1::BackUpConfigurationRequest) -> Replies<v1::ConfigurationBackupPart>;
         fn list_suspended_access(v1::ListSuspendedAccessRequest) -> v1::SuspendedAccess;
         fn confirm_access(v1::ConfirmAccessRequest, by) -> v1::SuspendedAccess;
     }
@@ -58,19 +59,18 @@ impl BackupsApi {
         &self,
         request: v1::CreateRecoveryKeyRequest,
         by: String,
-    ) -> Result<v1::RecoveryKey, Status> {
+    ) -> Result<v1::RecoveryKey, Error> {
         let controller = &self.controller;
         version::require(&controller.state(), &controller.support(None), version::MAINTENANCE)
             .map_err(refusal)?;
         if controller.state().recovery.key.is_some() && !request.replace {
-            return Err(Status::already_exists(
+            return Err(Error::already_exists(
                 "the cluster has a recovery key; to replace it, run `bell cluster recovery-key --replace`",
             ));
         }
         let key = match request.key.as_str() {
-            "" => file::new_key().map_err(|error| Status::internal(error.to_string()))?,
-            given => file::parse_key(given)
-                .map_err(|error| Status::invalid_argument(error.to_string()))?,
+            "" => file::new_key().map_err(|error| Error::internal(error.to_string()))?,
+            given => file::parse_key(given).map_err(|error| Error::invalid(error.to_string()))?,
         };
         let shown = file::show_key(&key);
         commit(controller, Change::Recovery(RecoveryChange::SetKey { key, by })).await?;
@@ -80,7 +80,7 @@ impl BackupsApi {
     async fn back_up_configuration(
         &self,
         request: v1::BackUpConfigurationRequest,
-    ) -> Result<BoxStream<v1::ConfigurationBackupPart>, Status> {
+    ) -> Result<BoxStream<v1::ConfigurationBackupPart>, Error> {
         let parts = if request.to_storage {
             vec![store(&self.controller).await?]
         } else {
@@ -116,7 +116,7 @@ pub async fn back_up_changes(controller: Arc<Controller>) {
         match store(&controller).await {
             // Add 1, because recording the backup is itself a change, which must not trigger another backup.
             Ok(_) => saved_changes = Some(changes + 1),
-            Err(status) => note_failure(&controller, status.message().to_owned()).await,
+            Err(error) => note_failure(&controller, error.message().to_owned()).await,
         }
     }
 }
@@ -133,7 +133,7 @@ async fn note_failure(controller: &Controller, error: String) {
 }
 
 /// Creates a backup of the cluster's configuration, and asks a node to write it to the default storage.
-async fn store(controller: &Controller) -> Result<v1::ConfigurationBackupPart, Status> {
+async fn store(controller: &Controller) -> Result<v1::ConfigurationBackupPart, Error> {
     let data = make(controller).await?;
     let (storage, created_at_ms) = (storage(&controller.state()), controller.clock.now_ms());
     let request = v1::StoreConfigurationRequest { storage, created_at_ms, data };
@@ -147,19 +147,17 @@ async fn store(controller: &Controller) -> Result<v1::ConfigurationBackupPart, S
 }
 
 /// Builds the encrypted backup file.
-async fn make(controller: &Controller) -> Result<Vec<u8>, Status> {
+async fn make(controller: &Controller) -> Result<Vec<u8>, Error> {
     // Confirm the leadership. Otherwise a deposed leader could write the newest backup from an outdated state.
     let term = confirm(controller).await?.term;
     let view = controller.raft.view();
     let key = view.state.recovery.key.clone().ok_or_else(|| {
-        Status::failed_precondition(
+        Error::refused(
             "the cluster has no recovery key; create one with `bell cluster recovery-key`",
         )
     })?;
     if view.state.is_recovering() {
-        return Err(Status::failed_precondition(
-            "the cluster is recovering; wait until that has ended",
-        ));
+        return Err(Error::refused("the cluster is recovering; wait until that has ended"));
     }
     let (data_dir, created_at_ms) = (controller.data_dir.clone(), controller.clock.now_ms());
     let work = move || -> anyhow::Result<Vec<u8>> {
@@ -174,7 +172,7 @@ async fn make(controller: &Controller) -> Result<Vec<u8>, Status> {
         Ok(file::seal(&key, &contents)?)
     };
     let made = tokio::task::spawn_blocking(work).await.map_err(anyhow::Error::from).flatten();
-    made.map_err(|error| Status::failed_precondition(format!("{error:#}")))
+    made.map_err(|error| Error::refused(format!("{error:#}")))
 }
 
 /// The keys and settings of a data directory.

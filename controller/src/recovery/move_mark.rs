@@ -10,11 +10,11 @@ use bellwether_core::tasks::work::Operation;
 use bellwether_proto::v1;
 use bellwether_types::TaskId;
 use tokio::time::sleep;
-use tonic::Status;
 
 use crate::base::agents::{on_any_node, storage, within};
 use crate::base::commit::confirm;
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 use crate::base::files::CALL_TIMEOUT;
 use crate::base::pace::Changes;
 
@@ -33,8 +33,8 @@ pub async fn clear_stale_marks(controller: Arc<Controller>) {
         is_due |= newest != seen_move;
         seen_move = newest;
         if is_due && !is_moving {
-            if let Err(status) = clear(&controller).await {
-                tracing::debug!(reason = status.message(), "cannot look for the mark of a move");
+            if let Err(error) = clear(&controller).await {
+                tracing::debug!(reason = error.message(), "cannot look for the mark of a move");
                 sleep(RETRY_DELAY).await;
                 continue;
             }
@@ -57,7 +57,7 @@ fn is_moving(state: &State) -> bool {
     state.running_work().any(|work| work.operation == Operation::MoveStorage)
 }
 
-async fn clear(controller: &Controller) -> Result<(), Status> {
+async fn clear(controller: &Controller) -> Result<(), Error> {
     let path = storage(&controller.state());
     let Some(version) = ask(controller, &path, None).await? else { return Ok(()) };
     // The move that wrote this mark began before it was read. If no move runs now, and the storage is where it was,
@@ -78,7 +78,7 @@ async fn ask(
     controller: &Controller,
     path: &str,
     remove: Option<String>,
-) -> Result<Option<String>, Status> {
+) -> Result<Option<String>, Error> {
     let request = v1::MoveMarkRequest { storage: path.to_owned(), remove };
     let reply = on_any_node(controller, |mut agent| {
         let request = within(CALL_TIMEOUT, request.clone());

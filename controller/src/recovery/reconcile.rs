@@ -9,13 +9,13 @@ use bellwether_core::recovery::{self, RecoveryChange, nodes_to_survey};
 use bellwether_proto::v1;
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::time::{Instant, sleep};
-use tonic::Status;
 
 use super::shut_out::with_term;
 use super::survey;
 use crate::base::agents::{storage, within};
 use crate::base::commit::commit;
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 use crate::base::pace::Changes;
 use crate::base::view;
 
@@ -45,8 +45,8 @@ pub async fn finish(controller: &Controller) {
             continue;
         };
         let may_skip = recovery::is_overdue(&controller.timing, waited_ms);
-        if let Err(status) = settle(controller, may_skip).await {
-            tracing::warn!(reason = status.message(), "cannot finish the recovery yet");
+        if let Err(error) = settle(controller, may_skip).await {
+            tracing::warn!(reason = error.message(), "cannot finish the recovery yet");
             sleep(RETRY_DELAY).await;
         }
     }
@@ -61,8 +61,8 @@ pub async fn survey_late_nodes(controller: Arc<Controller>) {
         if is_due {
             announce(&controller).await;
         }
-        if is_due && let Err(status) = settle(&controller, true).await {
-            tracing::warn!(reason = status.message(), "cannot compare a node with the state yet");
+        if is_due && let Err(error) = settle(&controller, true).await {
+            tracing::warn!(reason = error.message(), "cannot compare a node with the state yet");
             sleep(RETRY_DELAY).await;
         }
         changes.rest(!is_due, POLL_INTERVAL).await;
@@ -88,10 +88,10 @@ async fn announce(controller: &Controller) -> bool {
             let Ok(reply) = tokio::time::timeout(ANNOUNCE_TIMEOUT, reply).await else {
                 return false;
             };
-            if let (Err(status), true) = (&reply, node.is_online()) {
+            if let (Err(error), true) = (&reply, node.is_online()) {
                 tracing::warn!(
                     node = node.name,
-                    reason = status.message(),
+                    reason = error.message(),
                     "cannot announce the recovery"
                 );
             }
@@ -102,7 +102,7 @@ async fn announce(controller: &Controller) -> bool {
     stream::iter(calls).buffer_unordered(CALLS_AT_ONCE).collect::<Vec<_>>().await.contains(&true)
 }
 
-async fn settle(controller: &Controller, may_skip: bool) -> Result<(), Status> {
+async fn settle(controller: &Controller, may_skip: bool) -> Result<(), Error> {
     let survey = survey::collect(controller, may_skip).await?;
     let changes = recovery::reconcile(&controller.state(), &survey);
     let mut verdicts = Vec::new();

@@ -14,10 +14,10 @@ use bellwether_proto::v1;
 use bellwether_proto::v1::mirror_disk_request::Verb;
 use bellwether_types::{Arbiter, Epoch, NodeId, TaskId, VmId, VmState};
 use futures::{StreamExt, stream};
-use tonic::{Code, Status};
 
 use crate::base::agents::{storage, within};
 use crate::base::controller::Controller;
+use crate::base::error::{Error, ErrorKind};
 use crate::storage::contents::{add_records, disk_paths, list_files, parse};
 
 const NODE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -26,7 +26,7 @@ const NODES_AT_ONCE: usize = 32;
 
 /// Asks each node what it knows about the VMs. With `may_skip`, a node that fails is left for later, unless all nodes
 /// fail.
-pub async fn collect(controller: &Controller, may_skip: bool) -> Result<Survey, Status> {
+pub async fn collect(controller: &Controller, may_skip: bool) -> Result<Survey, Error> {
     let (nodes, storage): (Vec<Node>, _) = {
         let state = controller.state();
         if state.nodes.is_empty() && state.vms.is_empty() {
@@ -43,7 +43,7 @@ pub async fn collect(controller: &Controller, may_skip: bool) -> Result<Survey, 
         match answer {
             Ok(survey) => drop(surveys.insert(node.id, survey)),
             Err(_) if may_skip => {}
-            Err(it) => return Err(Status::unavailable(format!("{}: {}", node.name, it.message()))),
+            Err(it) => return Err(Error::unavailable(format!("{}: {}", node.name, it.message()))),
         }
     }
     let contents = list_files(controller, may_skip).await?;
@@ -57,22 +57,23 @@ pub async fn collect(controller: &Controller, may_skip: bool) -> Result<Survey, 
     Ok(Survey { nodes: surveys, storage: of_storage(Path::new(&storage), read, contents)? })
 }
 
-async fn of_node(controller: &Controller, node: &Node) -> Result<NodeSurvey, Status> {
+async fn of_node(controller: &Controller, node: &Node) -> Result<NodeSurvey, Error> {
     let request = within(NODE_TIMEOUT, v1::SurveyRequest::default());
     let survey = match crate::base::agents::recovery_client(controller, node)?
         .survey_node(request)
         .await
+        .map_err(Error::from)
     {
-        Err(status) if status.code() == Code::Unimplemented => {
-            controller.observed().nodes.get(&node.id).map(NodeSurvey::of_report).ok_or(status)?
+        Err(error) if error.kind() == ErrorKind::Unsupported => {
+            controller.observed().nodes.get(&node.id).map(NodeSurvey::of_report).ok_or(error)?
         }
         reply => {
             let v1::NodeSurvey { boot_id, vmms, floors, last_task } = reply?.into_inner();
             let floor = |(vm, floor): (String, u64)| Ok((parse(&vm)?, Epoch(floor)));
             NodeSurvey {
                 boot_id: parse(&boot_id)?,
-                incarnations: vmms.into_iter().map(incarnation).collect::<Result<_, Status>>()?,
-                floors: floors.into_iter().map(floor).collect::<Result<_, Status>>()?,
+                incarnations: vmms.into_iter().map(incarnation).collect::<Result<_, Error>>()?,
+                floors: floors.into_iter().map(floor).collect::<Result<_, Error>>()?,
                 last_task,
             }
         }
@@ -80,11 +81,11 @@ async fn of_node(controller: &Controller, node: &Node) -> Result<NodeSurvey, Sta
     if node.boot_id == Some(survey.boot_id) {
         Ok(survey)
     } else {
-        Err(Status::unavailable("it has rebooted, and not registered yet"))
+        Err(Error::unavailable("it has rebooted, and not registered yet"))
     }
 }
 
-fn incarnation(vmm: v1::SurveyedVmm) -> Result<(VmId, Incarnation), Status> {
+fn incarnation(vmm: v1::SurveyedVmm) -> Result<(VmId, Incarnation), Error> {
     let incarnation = Incarnation {
         epoch: Epoch(vmm.epoch),
         state: VmState::from_word(&vmm.state).unwrap_or(VmState::Unknown),
@@ -111,7 +112,7 @@ fn of_storage(
     storage: &Path,
     read: v1::StorageSurvey,
     mut contents: Contents,
-) -> Result<StorageSurvey, Status> {
+) -> Result<StorageSurvey, Error> {
     add_records(&mut contents, &read)?;
     let checkpoint = |name: &String| {
         let (vm, task) = name.split_once(".checkpoint.")?;
@@ -136,7 +137,7 @@ fn of_storage(
     })
 }
 
-fn claim(read: v1::SurveyedClaim) -> Result<(VmId, ClaimSeen), Status> {
+fn claim(read: v1::SurveyedClaim) -> Result<(VmId, ClaimSeen), Error> {
     let seen = match (read.is_damaged, Epoch(read.epoch)) {
         (true, _) => ClaimSeen::Damaged,
         (false, Epoch(0)) => ClaimSeen::Unclaimed,

@@ -15,7 +15,7 @@ pub fn refused(error: String) -> Failure {
 /// The kind of an agent's error, and its text for operators.
 fn read(status: &Status) -> (Kind, String) {
     let error = status.message();
-    match kind(status.code()) {
+    match kind(status.code().into()) {
         Kind::Silent => (Kind::Silent, format!("{:?}: {error}", status.code())),
         kind => (kind, error.to_owned()),
     }

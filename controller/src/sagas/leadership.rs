@@ -12,12 +12,12 @@ use bellwether_failpoint as failpoint;
 use bellwether_proto::v1;
 use bellwether_types::TaskId;
 use futures::{StreamExt, TryStreamExt, stream};
-use tonic::Status;
 
 use super::commands::Commands;
 use crate::base::agents::address;
 use crate::base::agents::{SHORT, storage, within};
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 use crate::base::pace;
 
 /// The most commands of a round that are proposed concurrently.
@@ -102,11 +102,11 @@ impl Leader for Leadership {
     }
 
     async fn release_stray(&self, stray: Stray) -> Result<(), String> {
-        release_stray(self, stray).await.map_err(|status| status.to_string())
+        release_stray(self, stray).await.map_err(|error| error.to_string())
     }
 
     async fn remove_stray_state(&self, stray: Stray) -> Result<(), String> {
-        remove_stray_state(self, stray).await.map_err(|status| status.to_string())
+        remove_stray_state(self, stray).await.map_err(|error| error.to_string())
     }
 
     fn forget_progress(&self, task: TaskId) {
@@ -121,16 +121,16 @@ impl Leader for Leadership {
     }
 }
 
-pub async fn release_stray(leadership: &Leadership, stray: Stray) -> Result<(), Status> {
+pub async fn release_stray(leadership: &Leadership, stray: Stray) -> Result<(), Error> {
     let Leadership { controller, term } = leadership;
     let (mut agent, order) = address(controller, *term, stray.node, stray.vm, stray.epoch)?;
-    agent.release(within(SHORT, v1::ReleaseRequest { order })).await.map(drop)
+    agent.release(within(SHORT, v1::ReleaseRequest { order })).await.map(drop).map_err(Error::from)
 }
 
-pub async fn remove_stray_state(leadership: &Leadership, stray: Stray) -> Result<(), Status> {
+pub async fn remove_stray_state(leadership: &Leadership, stray: Stray) -> Result<(), Error> {
     let Leadership { controller, term } = leadership;
     let (mut agent, order) = address(controller, *term, stray.node, stray.vm, stray.epoch)?;
     let storage = storage(&controller.state());
     let request = v1::RemoveStateRequest { order, storage, purge: false, checkpoints: None };
-    agent.remove_state(within(SHORT, request)).await.map(drop)
+    agent.remove_state(within(SHORT, request)).await.map(drop).map_err(Error::from)
 }

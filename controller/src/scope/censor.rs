@@ -15,9 +15,15 @@ use bellwether_core::legacy::{precedes_vm, precedes_vm_list, without_placement};
 use bellwether_core::storage::catalog::VolumeKind;
 use bellwether_member::support::HIDDEN;
 use bellwether_proto::v1;
-use tonic::{Code, Status};
 
 use super::{Scope, paths};
+use crate::base::controller::Controller;
+use crate::base::error::{Error, ErrorKind};
+
+/// Returns `error` without what the caller may not see in the present state.
+pub fn censored(controller: &Controller, scope: &Scope, error: Error) -> Error {
+    scope.censor_error(&controller.state(), error)
+}
 
 impl Scope {
     pub fn sees_nodes(&self) -> bool {
@@ -57,22 +63,22 @@ impl Scope {
         Censor { scope: self, state, nodes: OnceCell::new() }
     }
 
-    pub fn censor_error(&self, state: &State, status: Status) -> Status {
+    pub fn censor_error(&self, state: &State, error: Error) -> Error {
         if self.sees("") {
-            return status;
+            return error;
         }
         // In an error that echoes the caller's own input, hide the paths but no names. Hiding a name would reveal to
         // the caller that it belongs to something that they may not see.
         let is_echo = matches!(
-            status.code(),
-            Code::NotFound | Code::AlreadyExists | Code::InvalidArgument | Code::PermissionDenied
+            error.kind(),
+            ErrorKind::NotFound | ErrorKind::AlreadyExists | ErrorKind::Invalid | ErrorKind::Denied
         );
         let text = if is_echo {
-            self.without_paths(state, status.message())
+            self.without_paths(state, error.message())
         } else {
-            self.censor(state, status.message(), "")
+            self.censor(state, error.message(), "")
         };
-        Status::with_metadata(status.code(), text, status.metadata().clone())
+        error.with_message(text)
     }
 
     /// Returns `text` with everything removed that the caller may not see. To censor many texts, reuse one [`Censor`]

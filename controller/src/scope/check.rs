@@ -7,11 +7,11 @@ use bellwether_core::access::auth::Permission;
 use bellwether_proto::v1;
 use bellwether_schema::Operation;
 use prost::Message;
-use tonic::Status;
 
 use super::Scope;
 use crate::base::caller::Caller;
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 
 /// How an RPC is restricted for a delegated caller: one who has the RPC's permission only on some pools.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -55,7 +55,7 @@ pub fn check(
     caller: &Caller,
     operation: &Operation,
     first_request: &[u8],
-) -> Result<(), Status> {
+) -> Result<(), Error> {
     // The permissions `public` and `self` do not concern any VM.
     let Some(permission) = Permission::from_name(&operation.permission) else { return Ok(()) };
     Scope::new(caller, permission).check_request(&controller.state(), operation, first_request)
@@ -67,7 +67,7 @@ impl Scope {
         state: &State,
         operation: &Operation,
         request: &[u8],
-    ) -> Result<(), Status> {
+    ) -> Result<(), Error> {
         if self.is_delegated() {
             match target(operation).filter(|_| operation.pooled) {
                 Some(Target::Vm) => _ = self.find_vm(state, &read::<v1::VmRequest>(request)?.vm)?,
@@ -114,7 +114,7 @@ impl Scope {
         &self,
         request: &v1::RestoreBackupRequest,
         pool: &str,
-    ) -> Result<(), Status> {
+    ) -> Result<(), Error> {
         if request.replace {
             self.require(Permission::VmEdit, pool, "replacing the disks of a VM")?;
         }
@@ -122,20 +122,19 @@ impl Scope {
     }
 
     /// If `start` is set, checks that the caller may also start the VM that the request creates.
-    pub fn check_start(&self, start: bool, pool: &str) -> Result<(), Status> {
+    pub fn check_start(&self, start: bool, pool: &str) -> Result<(), Error> {
         if start { self.require(Permission::VmPower, pool, "starting a VM") } else { Ok(()) }
     }
 
-    fn check_node(&self, node: &str) -> Result<(), Status> {
+    fn check_node(&self, node: &str) -> Result<(), Error> {
         if node.is_empty() { Ok(()) } else { self.check_may_place() }
     }
 
-    pub fn check_may_place(&self) -> Result<(), Status> {
+    pub fn check_may_place(&self) -> Result<(), Error> {
         self.require(Permission::VmMigrate, "", "choosing nodes")
     }
 }
 
-fn read<M: Message + Default>(request: &[u8]) -> Result<M, Status> {
-    M::decode(request)
-        .map_err(|error| Status::invalid_argument(format!("the request is malformed: {error}")))
+fn read<M: Message + Default>(request: &[u8]) -> Result<M, Error> {
+    M::decode(request).map_err(|error| Error::invalid(format!("the request is malformed: {error}")))
 }

@@ -11,11 +11,13 @@
 //!
 //! A caller is *delegated* if the permission that an RPC needs is granted to them only on pools.
 
-mod censor;
+pub mod censor;
 mod check;
 pub mod handler;
 pub mod listing;
+pub mod lookup;
 mod paths;
+mod requester;
 mod service;
 mod spec;
 #[cfg(test)]
@@ -30,12 +32,13 @@ use bellwether_core::storage::catalog::{Volume, VolumeKind};
 use bellwether_core::tasks::cluster_task::AnyTask;
 use bellwether_core::{State, Vm};
 use bellwether_types::TaskId;
-use tonic::Status;
 
 use crate::base::caller::Caller;
 use crate::base::commit::refusal;
+use crate::base::error::Error;
 
 pub use check::check;
+pub use requester::Requester;
 pub use service::add_routes;
 
 /// Whether the caller may see a task. A task belongs to the pool that its VM was in, even if the VM has since been
@@ -50,7 +53,7 @@ pub fn sees_event(caller: &Caller, _: &State, event: &Event) -> bool {
 }
 
 /// A VM that the caller may view, by its name or ID.
-pub fn find_vm<'a>(caller: &Caller, state: &'a State, name: &str) -> Result<&'a Vm, Status> {
+pub fn find_vm<'a>(caller: &Caller, state: &'a State, name: &str) -> Result<&'a Vm, Error> {
     Scope::viewing(caller).find_vm(state, name)
 }
 
@@ -108,41 +111,41 @@ impl Scope {
     }
 
     /// Refuses an action, such as "starting the VM", for which the caller lacks a permission.
-    pub fn require(&self, permission: Permission, pool: &str, action: &str) -> Result<(), Status> {
+    pub fn require(&self, permission: Permission, pool: &str, action: &str) -> Result<(), Error> {
         if self.has(permission, pool) {
             return Ok(());
         }
         let place = if pool.is_empty() { "the cluster".into() } else { format!("pool {pool}") };
-        Err(Status::permission_denied(format!(
+        Err(Error::denied(format!(
             "{action} needs the permission {} on {place}; ask an administrator for a role that has it",
             permission.name()
         )))
     }
 
     /// The VM that a request is to work on. One that the caller does not see is reported like a missing one.
-    pub fn find_vm<'a>(&self, state: &'a State, name: &str) -> Result<&'a Vm, Status> {
+    pub fn find_vm<'a>(&self, state: &'a State, name: &str) -> Result<&'a Vm, Error> {
         let vm = state.find_vm(name).filter(|vm| self.sees(&vm.profile.pool)).ok_or_else(|| {
-            Status::not_found(format!("there is no VM `{name}`; see `bell vm list`"))
+            Error::not_found(format!("there is no VM `{name}`; see `bell vm list`"))
         })?;
         self.require(self.permission, &vm.profile.pool, "this request").map(|()| vm)
     }
 
-    pub fn find_task<'a>(&self, state: &'a State, id: u64) -> Result<AnyTask<'a>, Status> {
+    pub fn find_task<'a>(&self, state: &'a State, id: u64) -> Result<AnyTask<'a>, Error> {
         state.any_task(TaskId(id)).filter(|task| self.sees(task.pool())).ok_or_else(|| {
-            Status::not_found(format!(
+            Error::not_found(format!(
                 "there is no task {id}, or it ended long ago; see `bell task list --all`"
             ))
         })
     }
 
-    pub fn find_pool<'a>(&self, state: &'a State, name: &str) -> Result<&'a Pool, Status> {
+    pub fn find_pool<'a>(&self, state: &'a State, name: &str) -> Result<&'a Pool, Error> {
         let pool = state.pools.all.get(name).filter(|_| self.sees(name));
         pool.ok_or_else(|| refusal(no_pool(name)))
     }
 
     /// Chooses the pool of a new VM or disk. If none is given, a caller with cluster-wide rights gets no pool. Any
     /// other caller must have the permission on exactly one pool, and gets that one.
-    pub fn pool_for_new(&self, state: &State, given: &str) -> Result<String, Status> {
+    pub fn pool_for_new(&self, state: &State, given: &str) -> Result<String, Error> {
         if !given.is_empty() {
             self.find_pool(state, given)?;
             return self.require(self.permission, given, "this request").map(|()| given.to_owned());
@@ -153,7 +156,7 @@ impl Scope {
         let own = self.rights.pools.keys().map(String::as_str).filter(|pool| self.allows(pool));
         match Vec::from_iter(own).as_slice() {
             [only] => Ok((*only).to_owned()),
-            several => Err(Status::invalid_argument(format!(
+            several => Err(Error::invalid(format!(
                 "choose a pool with --pool; yours are {}",
                 several.join(", ")
             ))),

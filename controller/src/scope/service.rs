@@ -8,13 +8,13 @@ use bellwether_core::access::pools::{Amounts, Pool, PoolChange};
 use bellwether_core::command::Change;
 use bellwether_proto::v1;
 use bellwether_proto::v1::pools_server::{Pools, PoolsServer};
-use tonic::Status;
 use tonic::service::Routes;
 
 use super::Scope;
 use crate::base::caller::Caller;
 use crate::base::commit::{commit, refusal};
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 use crate::base::rpc::serve;
 
 struct PoolsApi {
@@ -40,20 +40,20 @@ impl PoolsApi {
         &self,
         _: v1::ListPoolsRequest,
         caller: Caller,
-    ) -> Result<v1::ListPoolsReply, Status> {
+    ) -> Result<v1::ListPoolsReply, Error> {
         let (state, scope) = (self.controller.state(), Scope::viewing(&caller));
         let seen = state.pools.all.iter().filter(|(name, _)| scope.sees(name));
         let pools = seen.map(|(name, pool)| view(&state, name, pool)).collect();
         Ok(v1::ListPoolsReply { pools })
     }
 
-    async fn get_pool(&self, request: v1::PoolRequest, caller: Caller) -> Result<v1::Pool, Status> {
+    async fn get_pool(&self, request: v1::PoolRequest, caller: Caller) -> Result<v1::Pool, Error> {
         let state = self.controller.state();
         let pool = Scope::viewing(&caller).find_pool(&state, &request.name)?;
         Ok(view(&state, &request.name, pool))
     }
 
-    async fn set_pool(&self, request: v1::Pool) -> Result<v1::Pool, Status> {
+    async fn set_pool(&self, request: v1::Pool) -> Result<v1::Pool, Error> {
         let v1::Pool { name, description, quota, networks, images, storages, used: _ } = request;
         let v1::PoolAmounts { vms, vcpus, memory_mib, disk_bytes } = quota.unwrap_or_default();
         let pool = Pool {
@@ -68,7 +68,7 @@ impl PoolsApi {
         Ok(view(&state, &name, state.pools.get(&name).map_err(refusal)?))
     }
 
-    async fn delete_pool(&self, request: v1::PoolRequest) -> Result<v1::Done, Status> {
+    async fn delete_pool(&self, request: v1::PoolRequest) -> Result<v1::Done, Error> {
         self.change(PoolChange::Delete { name: request.name }).await
     }
 
@@ -76,13 +76,13 @@ impl PoolsApi {
         &self,
         request: v1::AssignPoolRequest,
         caller: Caller,
-    ) -> Result<v1::Done, Status> {
+    ) -> Result<v1::Done, Error> {
         let scope = Scope::new(&caller, Permission::AccessManage);
         let vm = scope.find_vm(&self.controller.state(), &request.vm)?.id;
         self.change(PoolChange::Assign { vm, pool: request.pool }).await
     }
 
-    async fn change(&self, change: PoolChange) -> Result<v1::Done, Status> {
+    async fn change(&self, change: PoolChange) -> Result<v1::Done, Error> {
         commit(&self.controller, Change::Pool(change)).await.map(|_| v1::Done {})
     }
 }

@@ -12,9 +12,9 @@ use bellwether_proto::v1;
 use bellwether_types::text::excerpt;
 use bellwether_types::vm::{DiskSpec, NicSpec};
 use bellwether_types::{Arbiter, DiskFormat, Mac, Spoofing};
-use tonic::Status;
 
 use super::Scope;
+use crate::base::error::Error;
 
 /// The effective CPU weight when the setting is 0.
 const CPU_WEIGHT_DEFAULT: u32 = 100;
@@ -22,7 +22,7 @@ const CPU_WEIGHT_DEFAULT: u32 = 100;
 impl Scope {
     /// Checks that the caller may give a VM the files, networks and rules of `after`. `before` is the VM before the
     /// request, or `None` for a new VM. `after` has no pending changes, and no disks that are still to be created.
-    pub fn check_vm(&self, state: &State, before: Option<&Vm>, after: &Vm) -> Result<(), Status> {
+    pub fn check_vm(&self, state: &State, before: Option<&Vm>, after: &Vm) -> Result<(), Error> {
         // Treat pending changes as applied, so that a user cannot keep something that an administrator has removed.
         let before =
             before.map(|vm| Vm { changes: Vec::new(), ..hardware::changed(vm, &vm.changes) });
@@ -34,7 +34,7 @@ impl Scope {
 
     /// Checks a change of the CPU settings. A pool's users cannot raise a VM's share of CPU time beyond the default, or
     /// beyond what the VM already has.
-    pub fn check_cpu(&self, old: &Profile, edit: &Edit) -> Result<(), Status> {
+    pub fn check_cpu(&self, old: &Profile, edit: &Edit) -> Result<(), Error> {
         if !self.is_delegated() {
             return Ok(());
         }
@@ -53,7 +53,7 @@ impl Scope {
 
     /// Checks that a change of NICs does not bypass the VM's firewall. Firewall rules are tied to a NIC's MAC address,
     /// so they would not cover a new NIC.
-    fn check_firewalls(&self, before: &Vm, after: &Vm) -> Result<(), Status> {
+    fn check_firewalls(&self, before: &Vm, after: &Vm) -> Result<(), Error> {
         let (old, new) = (all_nics(before), all_nics(after));
         let has_rules = |mac: &Mac| !before.profile.firewall(*mac).is_empty();
         if self.may_use_host_paths() || !old.iter().any(|(mac, _)| has_rules(mac)) {
@@ -73,7 +73,7 @@ impl Scope {
 
     /// Refuses to clone a VM with pending changes to its files or NICs, unless the caller may use host paths. A clone
     /// ignores pending changes, so it would get a file or a NIC that an administrator has removed from the source.
-    pub fn check_clone_source(&self, source: &Vm) -> Result<(), Status> {
+    pub fn check_clone_source(&self, source: &Vm) -> Result<(), Error> {
         use HardwareChange as To;
         let is_pending = source.changes.iter().any(|change| {
             matches!(
@@ -83,7 +83,7 @@ impl Scope {
                 || matches!(change, To::Kernel(_) | To::Initrd(_))
         });
         if is_pending && !self.may_use_host_paths() {
-            Err(Status::failed_precondition(format!(
+            Err(Error::refused(format!(
                 "VM {} has a pending change to its disks, NICs, kernel or initrd, which its next stop applies: {}",
                 source.spec.name,
                 source.not_stopped_text()
@@ -97,7 +97,7 @@ impl Scope {
         self.rights.has(Permission::HostPaths)
     }
 
-    fn check_files(&self, state: &State, before: Option<&Vm>, after: &Vm) -> Result<(), Status> {
+    fn check_files(&self, state: &State, before: Option<&Vm>, after: &Vm) -> Result<(), Error> {
         if self.may_use_host_paths() {
             return Ok(());
         }
@@ -133,7 +133,7 @@ impl Scope {
 
     /// Checks that the caller may use the disk's format. A guest can write a qcow2 header to its disk, and such a
     /// header can name any file of the host.
-    pub fn check_format(&self, disk: &DiskSpec) -> Result<(), Status> {
+    pub fn check_format(&self, disk: &DiskSpec) -> Result<(), Error> {
         match disk.format {
             DiskFormat::Raw => Ok(()),
             DiskFormat::Qcow2 => self.require(Permission::HostPaths, "", "a disk in qcow2 format"),
@@ -142,7 +142,7 @@ impl Scope {
 
     /// Checks that the caller may give a VM these NICs, without checking its other settings. A copy of a VM needs only
     /// this check.
-    pub fn check_nics(&self, state: &State, before: Option<&Vm>, after: &Vm) -> Result<(), Status> {
+    pub fn check_nics(&self, state: &State, before: Option<&Vm>, after: &Vm) -> Result<(), Error> {
         if self.may_use_host_paths() {
             return Ok(());
         }
@@ -166,7 +166,7 @@ impl Scope {
                 self.may_use(state, &after.profile.pool, |pool| pool.networks.contains(name))
             });
             if !is_usable || !nic.options.tap.is_empty() {
-                return Err(Status::permission_denied(format!(
+                return Err(Error::denied(format!(
                     "NIC {mac} is not on a network that you may use for this VM; see `bell network list`. A \
                      bridge, VLAN or tap device needs the permission host.paths"
                 )));
@@ -175,7 +175,7 @@ impl Scope {
         Ok(())
     }
 
-    fn check_rules(&self, state: &State, before: Option<&Vm>, after: &Vm) -> Result<(), Status> {
+    fn check_rules(&self, state: &State, before: Option<&Vm>, after: &Vm) -> Result<(), Error> {
         let nodes = |vm: &Vm| (vm.spec.possible_owners.clone(), vm.rules.preferred_owners.clone());
         if nodes(after) != before.map(nodes).unwrap_or_default() {
             self.check_may_place()?;
@@ -209,10 +209,10 @@ impl Scope {
     }
 
     /// Replaces the name of each NIC's network with its bridge and VLAN.
-    pub fn resolve_networks(&self, state: &State, nics: &mut [v1::Nic]) -> Result<(), Status> {
+    pub fn resolve_networks(&self, state: &State, nics: &mut [v1::Nic]) -> Result<(), Error> {
         for nic in nics.iter_mut().filter(|nic| !nic.network.is_empty()) {
             if !nic.bridge.is_empty() || !nic.tap.is_empty() || nic.vlan != 0 {
-                return Err(Status::invalid_argument(
+                return Err(Error::invalid(
                     "a NIC on a named network has no bridge, VLAN or tap; leave those empty",
                 ));
             }
@@ -227,7 +227,7 @@ impl Scope {
 
     /// Checks that the caller may use a new disk's image and storage, and chooses a storage if the request names none.
     /// The disk's pool must already be set.
-    pub fn place_disk(&self, state: &State, disk: &mut v1::NewDisk) -> Result<(), Status> {
+    pub fn place_disk(&self, state: &State, disk: &mut v1::NewDisk) -> Result<(), Error> {
         let has_image = self.may_use(state, &disk.pool, |pool| pool.images.contains(&disk.image));
         if !disk.image.is_empty() && !has_image {
             return Err(missing("image", &disk.image));
@@ -239,11 +239,11 @@ impl Scope {
         self.check_storage(state, &disk.pool, &disk.storage)
     }
 
-    pub fn check_storage(&self, state: &State, pool: &str, storage: &str) -> Result<(), Status> {
+    pub fn check_storage(&self, state: &State, pool: &str, storage: &str) -> Result<(), Error> {
         if self.may_use(state, pool, |pool| pool.has_storage(storage)) {
             Ok(())
         } else {
-            Err(Status::not_found(format!(
+            Err(Error::not_found(format!(
                 "pool {pool} has no storage `{}`; see `bell pool show {pool}`",
                 excerpt(storage)
             )))
@@ -252,7 +252,7 @@ impl Scope {
 
     /// Refuses a static IP address from a caller with rights only on pools, because the cluster cannot tell whether
     /// another machine uses that address.
-    pub fn check_cloud_init(&self, config: Option<&v1::CloudInit>) -> Result<(), Status> {
+    pub fn check_cloud_init(&self, config: Option<&v1::CloudInit>) -> Result<(), Error> {
         if self.is_delegated() && config.is_some_and(|config| !config.address.is_empty()) {
             Err(not_in_a_pool("choose a static address", "use DHCP"))
         } else {
@@ -262,7 +262,7 @@ impl Scope {
 
     /// Checks that the caller may grow this disk. A caller whose rights are limited to pools may grow only the managed
     /// disks of the VM's pool, because other files do not count against the pool's quota.
-    pub fn check_resize(&self, state: &State, vm: &Vm, path: &Path) -> Result<(), Status> {
+    pub fn check_resize(&self, state: &State, vm: &Vm, path: &Path) -> Result<(), Error> {
         let is_own = state.volume_at(path).is_some_and(|volume| volume.pool == vm.profile.pool);
         if is_own || !self.is_delegated() {
             Ok(())
@@ -285,22 +285,22 @@ fn pool_of_group<'a>(state: &State, group: &'a str) -> Option<&'a str> {
     group.rmatch_indices('-').map(|(at, _)| &group[..at]).find(|name| state.pools.contains(name))
 }
 
-fn missing(what: &str, name: &str) -> Status {
-    Status::not_found(format!("there is no {what} `{}`; see `bell {what} list`", excerpt(name)))
+fn missing(what: &str, name: &str) -> Error {
+    Error::not_found(format!("there is no {what} `{}`; see `bell {what} list`", excerpt(name)))
 }
 
 /// The error for a file that the caller may not use. It is the same for a host file and for another pool's disk, so
 /// that it reveals neither.
-fn not_managed(path: &Path, expected: &str) -> Status {
-    Status::permission_denied(format!(
+fn not_managed(path: &Path, expected: &str) -> Error {
+    Error::denied(format!(
         "`{}` is not {expected} that you may use for this VM; see `bell disk list` and `bell image list`. Any \
          other file needs the permission host.paths",
         excerpt(&path.display().to_string())
     ))
 }
 
-fn not_in_a_pool(action: &str, remedy: &str) -> Status {
-    Status::permission_denied(format!(
+fn not_in_a_pool(action: &str, remedy: &str) -> Error {
+    Error::denied(format!(
         "a role on a pool does not let you {action}; {remedy}, or ask an administrator"
     ))
 }

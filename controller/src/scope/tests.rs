@@ -16,11 +16,11 @@ use bellwether_types::{
     Arbiter, DiskFormat, Mac, NodeId, StateFileRef, Strength, TaskId, VmId, VmRules,
 };
 use prost::Message;
-use tonic::Code;
 use uuid::Uuid;
 
 use super::check::{Target, target};
 use super::*;
+use crate::base::error::{Error, ErrorKind};
 use crate::storage::{new_volumes, volumes};
 
 fn operator(pool: Option<&str>, permission: Permission) -> Scope {
@@ -76,15 +76,15 @@ fn every_pooled_rpc_is_known_and_all_others_are_refused() {
         let scope = Scope { rights: Arc::clone(&rights), permission };
         let check = |vm: &str| {
             let request = v1::VmRequest { vm: vm.into() }.encode_to_vec();
-            scope.check_request(&state, operation, &request).map_err(|status| status.code())
+            scope.check_request(&state, operation, &request).map_err(|error| error.kind())
         };
         match target(operation) {
-            None => assert_eq!(check("web"), Err(Code::PermissionDenied), "{path}"),
+            None => assert_eq!(check("web"), Err(ErrorKind::Denied), "{path}"),
             Some(Target::Vm) => {
                 assert_eq!(operation.method.input().get_field(1).unwrap().name(), "vm", "{path}");
                 assert_eq!(
                     (check("web"), check("secret")),
-                    (Ok(()), Err(Code::NotFound)),
+                    (Ok(()), Err(ErrorKind::NotFound)),
                     "{path}"
                 );
             }
@@ -301,8 +301,8 @@ fn texts_and_errors_name_disks_and_show_no_host_path() {
         assert_eq!(scope.censoring(&state).event(event).text, shown);
         let task = v1::Task { results: vec![text.into()], ..Default::default() };
         assert_eq!(scope.censoring(&state).task(task).results, [shown]);
-        for code in [Code::NotFound, Code::FailedPrecondition] {
-            assert_eq!(scope.censor_error(&state, Status::new(code, text)).message(), shown);
+        for code in [ErrorKind::NotFound, ErrorKind::Refused] {
+            assert_eq!(scope.censor_error(&state, Error::new(code, text)).message(), shown);
         }
         assert_eq!(operator(None, Permission::VmView).censor(&state, text, ""), text);
     }

@@ -1,7 +1,6 @@
 //! Has the nodes list the files on all storages, for a recovery and for a storage that is added after one.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Mutex;
 use std::time::Duration;
 
 use bellwether_core::command::Change;
@@ -14,15 +13,15 @@ use bellwether_core::version;
 use bellwether_proto::v1;
 use bellwether_types::NodeId;
 use futures::future::join_all;
+use parking_lot::Mutex;
 use tokio::time::timeout;
-use tonic::{Code, Status};
 
 use super::keys;
 use crate::base::agents::{on_any_node, within};
 use crate::base::commit::commit;
 use crate::base::controller::Controller;
+use crate::base::error::{Error, ErrorKind};
 use crate::base::files::storage_ref;
-use crate::base::lock;
 
 /// How long one storage may hold the recovery up.
 const LIST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -34,7 +33,7 @@ struct Listing {
 
 /// Lists the files. With `may_skip`, a storage that cannot be listed is only noted. So is one that all agents are too
 /// old to list, because waiting would not help.
-pub async fn list_files(controller: &Controller, may_skip: bool) -> Result<Contents, Status> {
+pub async fn list_files(controller: &Controller, may_skip: bool) -> Result<Contents, Error> {
     let storages = controller.state().storages();
     let calls: Vec<_> = storages.values().map(|storage| list(controller, storage)).collect();
     let listings = join_all(calls).await;
@@ -45,11 +44,11 @@ pub async fn list_files(controller: &Controller, may_skip: bool) -> Result<Conte
                 contents.files.insert(name.clone(), files);
                 contents.locked.extend(locked);
             }
-            Err(status) if may_skip || status.code() == Code::Unimplemented => {
-                contents.unlisted.insert(name.clone(), status.message().to_owned());
+            Err(error) if may_skip || error.kind() == ErrorKind::Unsupported => {
+                contents.unlisted.insert(name.clone(), error.message().to_owned());
             }
-            Err(status) => {
-                return Err(Status::unavailable(format!("storage {name}: {}", status.message())));
+            Err(error) => {
+                return Err(Error::unavailable(format!("storage {name}: {}", error.message())));
             }
         }
     }
@@ -62,7 +61,7 @@ pub async fn survey_new_storage(
     controller: &Controller,
     name: &str,
     storage: &Storage,
-) -> Result<Option<Contents>, Status> {
+) -> Result<Option<Contents>, Error> {
     let request = {
         let state = controller.state();
         if state.recovery.term == 0 || state.version < version::ADOPTION {
@@ -76,10 +75,10 @@ pub async fn survey_new_storage(
             contents.files.insert(name.to_owned(), files);
             contents.locked.extend(locked);
         }
-        Err(status) if status.code() == Code::Unimplemented => {
-            contents.unlisted.insert(name.to_owned(), status.message().to_owned());
+        Err(error) if error.kind() == ErrorKind::Unsupported => {
+            contents.unlisted.insert(name.to_owned(), error.message().to_owned());
         }
-        Err(status) => return Err(status),
+        Err(error) => return Err(error),
     }
     if contents.files.values().any(|files| !files.is_empty()) {
         let read = on_any_node(controller, |mut agent| {
@@ -92,7 +91,7 @@ pub async fn survey_new_storage(
 }
 
 /// Adopts the files that [`survey_new_storage`] has found, once their storage has been added.
-pub async fn adopt_storage(controller: &Controller, contents: &Contents) -> Result<(), Status> {
+pub async fn adopt_storage(controller: &Controller, contents: &Contents) -> Result<(), Error> {
     let adoption = adoption_of_added_storage(&controller.state(), contents);
     if adoption != Adoption::default() {
         commit(controller, Change::Recovery(RecoveryChange::Adopt(adoption))).await?;
@@ -100,21 +99,21 @@ pub async fn adopt_storage(controller: &Controller, contents: &Contents) -> Resu
     Ok(())
 }
 
-async fn list(controller: &Controller, storage: &Storage) -> Result<Listing, Status> {
-    let failures = &Mutex::new(Vec::<Code>::new());
+async fn list(controller: &Controller, storage: &Storage) -> Result<Listing, Error> {
+    let failures = &Mutex::new(Vec::<ErrorKind>::new());
     let listed = on_any_node(controller, |mut agent| {
         let request = within(LIST_TIMEOUT, storage_ref(storage));
         async move {
             let reply = agent.survey_files(request).await;
             if let Err(status) = &reply {
-                lock(failures).push(status.code());
+                failures.lock().push(status.code().into());
             }
             reply
         }
     });
     let listed = timeout(LIST_TIMEOUT, listed).await;
-    let listed = listed.map_err(|_| Status::unavailable("it does not answer"))?;
-    let listed = listed.map_err(|status| explain(status, &lock(failures)))?;
+    let listed = listed.map_err(|_| Error::unavailable("it does not answer"))?;
+    let listed = listed.map_err(|status| explain(status, &failures.lock()))?;
     let mut files = BTreeMap::new();
     for v1::SurveyedFile { path, bytes, is_incomplete } in listed.files {
         files.insert(path, FoundFile { bytes, is_incomplete });
@@ -127,11 +126,11 @@ async fn list(controller: &Controller, storage: &Storage) -> Result<Listing, Sta
 }
 
 /// Turns the error into UNIMPLEMENTED if that was the answer of every agent.
-fn explain(status: Status, failures: &[Code]) -> Status {
-    if !failures.is_empty() && failures.iter().all(|code| *code == Code::Unimplemented) {
-        return Status::unimplemented(status.message());
+fn explain(error: Error, failures: &[ErrorKind]) -> Error {
+    if !failures.is_empty() && failures.iter().all(|code| *code == ErrorKind::Unsupported) {
+        return Error::unsupported(error.message());
     }
-    status
+    error
 }
 
 /// Every path that a checkpoint may have been taken of.
@@ -151,7 +150,7 @@ pub fn disk_paths(
 
 /// Adds what the default storage records: checkpoints, the sources of incomplete disks, test VMs, replicas and
 /// witnesses.
-pub fn add_records(contents: &mut Contents, read: &v1::StorageSurvey) -> Result<(), Status> {
+pub fn add_records(contents: &mut Contents, read: &v1::StorageSurvey) -> Result<(), Error> {
     for copy in &read.copies {
         contents.copies.push(FoundCopy {
             vm: parse(&copy.vm_id)?,
@@ -189,8 +188,8 @@ pub fn add_records(contents: &mut Contents, read: &v1::StorageSurvey) -> Result<
     Ok(())
 }
 
-pub fn parse<T: std::str::FromStr>(id: &str) -> Result<T, Status> {
-    id.parse().map_err(|_| Status::internal("an agent's survey has an ID that is not a UUID"))
+pub fn parse<T: std::str::FromStr>(id: &str) -> Result<T, Error> {
+    id.parse().map_err(|_| Error::internal("an agent's survey has an ID that is not a UUID"))
 }
 
 #[cfg(test)]
@@ -199,9 +198,9 @@ mod tests {
 
     #[test]
     fn a_listing_is_given_up_only_if_all_agents_are_too_old() {
-        let code = |failures: &[Code]| explain(Status::failed_precondition("no"), failures).code();
-        assert_eq!(code(&[Code::Unimplemented, Code::Unimplemented]), Code::Unimplemented);
-        assert_eq!(code(&[Code::Unavailable, Code::Unimplemented]), Code::FailedPrecondition);
-        assert_eq!(code(&[]), Code::FailedPrecondition);
+        let code = |failures: &[ErrorKind]| explain(Error::refused("no"), failures).kind();
+        assert_eq!(code(&[ErrorKind::Unsupported, ErrorKind::Unsupported]), ErrorKind::Unsupported);
+        assert_eq!(code(&[ErrorKind::Unavailable, ErrorKind::Unsupported]), ErrorKind::Refused);
+        assert_eq!(code(&[]), ErrorKind::Refused);
     }
 }

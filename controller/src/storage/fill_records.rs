@@ -7,10 +7,10 @@ use bellwether_core::Node;
 use bellwether_core::backup::Restoring;
 use bellwether_proto::v1;
 use bellwether_types::VmId;
-use tonic::Status;
 
 use crate::base::agents::{recovery_client, storage, within};
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 
 /// The guest may be waiting for its blocks meanwhile.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -20,7 +20,7 @@ pub async fn record(
     node: &Node,
     vm: VmId,
     mark: &Restoring,
-) -> Result<(), Status> {
+) -> Result<(), Error> {
     let request = {
         let state = controller.state();
         let repository_id =
@@ -36,5 +36,9 @@ pub async fn record(
         }
         v1::RecordFillsRequest { storage: storage(&state), vm_id: vm.to_string(), fills }
     };
-    recovery_client(controller, node)?.record_fills(within(TIMEOUT, request)).await.map(drop)
+    recovery_client(controller, node)?
+        .record_fills(within(TIMEOUT, request))
+        .await
+        .map(drop)
+        .map_err(Error::from)
 }

@@ -17,13 +17,18 @@ use bellwether_types::encryption::KeyId;
 use bellwether_types::text::excerpt;
 use futures::future::join_all;
 use tokio::time::timeout;
-use tonic::{Request, Response, Status};
+use tonic::Status;
+use tonic::{Request, Response};
 
 use crate::base::agents::within;
 use crate::base::commit::refusal;
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 use crate::base::files::{self, CALL_TIMEOUT, Worker};
-use crate::scope::handler::{AdminApi, serve_scoped};
+use crate::scope::Requester;
+use crate::scope::handler::serve_scoped;
+use crate::storage::storages::checked_storage;
+use crate::storage::volumes::find_volume;
 
 /// A key file in an old wrapping can appear later: from a copy that was under way, or a storage that was rolled back.
 /// So the search is repeated, at intervals that double between these bounds.
@@ -44,28 +49,27 @@ fn open(state: &State, file: &v1::KeyFile) -> Result<(DiskKey, bool), KeyError> 
     Err(KeyError::OtherRecoveryKey)
 }
 
-fn wrap(state: &State, path: String, key: &DiskKey) -> Result<v1::KeyFile, Status> {
-    let missing = || Status::failed_precondition("the cluster has no recovery key");
+fn wrap(state: &State, path: String, key: &DiskKey) -> Result<v1::KeyFile, Error> {
+    let missing = || Error::refused("the cluster has no recovery key");
     Ok(v1::KeyFile {
         path,
         content: key.wrap(&state.recovery.key.as_ref().ok_or_else(missing)?.0)?,
     })
 }
 
-fn reveal(state: &State, file: &v1::KeyFile) -> Result<v1::DiskKey, Status> {
-    let (key, _) =
-        open(state, file).map_err(|error| Status::failed_precondition(error.to_string()))?;
+fn reveal(state: &State, file: &v1::KeyFile) -> Result<v1::DiskKey, Error> {
+    let (key, _) = open(state, file).map_err(|error| Error::refused(error.to_string()))?;
     Ok(v1::DiskKey { key: key.passphrase() })
 }
 
 async fn list(
     controller: &Controller,
     storage: &Storage,
-) -> Result<(Worker, Vec<v1::KeyFile>), Status> {
+) -> Result<(Worker, Vec<v1::KeyFile>), Error> {
     let worker = Worker::find(controller, storage, None).await?;
     let mut client = worker.keys.clone().max_decoding_message_size(LIST_BYTES_MAX);
     let listed = client.list_key_files(within(LIST_TIMEOUT, files::storage_ref(storage))).await;
-    let files = listed.map_err(|status| worker.failed(&status))?.into_inner().files;
+    let files = listed.map_err(|status| worker.failed(&status.into()))?.into_inner().files;
     Ok((worker, files))
 }
 
@@ -73,7 +77,7 @@ async fn list(
 pub async fn under_unknown_key(
     controller: &Controller,
     storage: &Storage,
-) -> Result<Vec<String>, Status> {
+) -> Result<Vec<String>, Error> {
     let (_, mut files) = list(controller, storage).await?;
     let state = controller.state();
     files.retain(|file| matches!(open(&state, file), Err(KeyError::OtherRecoveryKey)));
@@ -106,7 +110,7 @@ pub async fn rewrap_keys(controller: Arc<Controller>) {
     }
 }
 
-async fn rewrap(controller: &Controller, storage: &Storage) -> Result<(), Status> {
+async fn rewrap(controller: &Controller, storage: &Storage) -> Result<(), Error> {
     let (mut worker, files) = list(controller, storage).await?;
     let mut result = Ok(());
     for file in files {
@@ -115,103 +119,93 @@ async fn rewrap(controller: &Controller, storage: &Storage) -> Result<(), Status
         bellwether_failpoint::hold("keys.rewrapping").await;
         result = result.and(worker.keys.replace_key_file(request).await.map(drop));
     }
-    result
+    result.map_err(Error::from)
 }
 
 serve_scoped! {
-    impl Encryption for AdminApi {
-        fn set_storage_encryption(v1::StorageEncryptionRequest) -> v1::Storage;
-        fn check_disk_keys(v1::CheckDiskKeysRequest) -> v1::DiskKeyReport;
-        fn export_disk_key(v1::ExportDiskKeyRequest) -> v1::DiskKey;
+    service Encryption {
+        fn set_storage_encryption(v1::StorageEncryptionRequest) -> v1::Storage
+            = set_storage_encryption;
+        fn check_disk_keys(v1::CheckDiskKeysRequest) -> v1::DiskKeyReport = check_disk_keys;
+        fn export_disk_key(v1::ExportDiskKeyRequest) -> v1::DiskKey = export_disk_key;
     }
 }
 
-impl AdminApi {
-    async fn set_storage_encryption(
-        &self,
-        v1::StorageEncryptionRequest { name, encrypt }: v1::StorageEncryptionRequest,
-    ) -> Result<v1::Storage, Status> {
-        let storage = self.controller.state().storage(&name).map_err(refusal)?;
-        files::change(
-            &self.controller,
-            CatalogChange::SetEncryption { name: name.clone(), encrypt },
-        )
-        .await?;
-        Ok(self.checked(&name, &storage).await)
-    }
+async fn set_storage_encryption(
+    controller: &Controller,
+    _: &Requester,
+    v1::StorageEncryptionRequest { name, encrypt }: v1::StorageEncryptionRequest,
+) -> Result<v1::Storage, Error> {
+    let storage = controller.state().storage(&name).map_err(refusal)?;
+    files::change(controller, CatalogChange::SetEncryption { name: name.clone(), encrypt }).await?;
+    Ok(checked_storage(controller, &name, &storage).await)
+}
 
-    async fn check_disk_keys(
-        &self,
-        _: v1::CheckDiskKeysRequest,
-    ) -> Result<v1::DiskKeyReport, Status> {
-        let (storages, mut report) =
-            (self.controller.state().storages(), v1::DiskKeyReport::default());
-        let lists =
-            join_all(storages.values().map(|storage| list(&self.controller, storage))).await;
-        let check = |file: v1::KeyFile| {
-            let (state, problem) = match open(&self.controller.state(), &file) {
-                Ok((_, is_former)) => (if is_former { "former" } else { "current" }, String::new()),
-                Err(error) => ("unusable", error.to_string()),
-            };
-            v1::DiskKeyCheck { path: file.path, state: state.into(), problem }
+async fn check_disk_keys(
+    controller: &Controller,
+    _: &Requester,
+    _: v1::CheckDiskKeysRequest,
+) -> Result<v1::DiskKeyReport, Error> {
+    let (storages, mut report) = (controller.state().storages(), v1::DiskKeyReport::default());
+    let lists = join_all(storages.values().map(|storage| list(controller, storage))).await;
+    let check = |file: v1::KeyFile| {
+        let (state, problem) = match open(&controller.state(), &file) {
+            Ok((_, is_former)) => (if is_former { "former" } else { "current" }, String::new()),
+            Err(error) => ("unusable", error.to_string()),
         };
-        for (name, listed) in storages.keys().zip(lists) {
-            match listed {
-                Ok((_, files)) => report.files.extend(files.into_iter().map(check)),
-                Err(status) => {
-                    report.problems.push(format!("storage {name}: {}", status.message()))
-                }
-            }
+        v1::DiskKeyCheck { path: file.path, state: state.into(), problem }
+    };
+    for (name, listed) in storages.keys().zip(lists) {
+        match listed {
+            Ok((_, files)) => report.files.extend(files.into_iter().map(check)),
+            Err(status) => report.problems.push(format!("storage {name}: {}", status.message())),
         }
-        let state = self.controller.state();
-        let listed = BTreeSet::from_iter(report.files.iter().map(|it| Path::new(&it.path)));
-        let used = state.vms.values().flat_map(|vm| vm.all_disks()).map(|disk| disk.path.as_path());
-        for path in used.filter(|it| KeyId::of(it).is_some() && !listed.contains(it)) {
-            let remedy = "if it is not a managed disk, make it one with `bell vm disk move`";
-            report
-                .problems
-                .push(format!("{} was not found on a storage; {remedy}", path.display()));
-        }
-        Ok(report)
     }
+    let state = controller.state();
+    let listed = BTreeSet::from_iter(report.files.iter().map(|it| Path::new(&it.path)));
+    let used = state.vms.values().flat_map(|vm| vm.all_disks()).map(|disk| disk.path.as_path());
+    for path in used.filter(|it| KeyId::of(it).is_some() && !listed.contains(it)) {
+        let remedy = "if it is not a managed disk, make it one with `bell vm disk move`";
+        report.problems.push(format!("{} was not found on a storage; {remedy}", path.display()));
+    }
+    Ok(report)
+}
 
-    async fn export_disk_key(
-        &self,
-        v1::ExportDiskKeyRequest { disk }: v1::ExportDiskKeyRequest,
-    ) -> Result<v1::DiskKey, Status> {
-        let path = if disk.starts_with('/') {
-            disk.clone()
-        } else {
-            self.find_volume(VolumeKind::Disk, &disk)?.path
-        };
-        let (path, storages) = (Path::new(&path), self.controller.state().storages());
-        for storage in storages.values().filter(|it| path.starts_with(&it.path)) {
-            let (_, files) = list(&self.controller, storage).await?;
-            if let Some(file) = files.iter().find(|it| Path::new(&it.path) == path) {
-                return reveal(&self.controller.state(), file);
-            }
+async fn export_disk_key(
+    controller: &Controller,
+    requester: &Requester,
+    v1::ExportDiskKeyRequest { disk }: v1::ExportDiskKeyRequest,
+) -> Result<v1::DiskKey, Error> {
+    let path = if disk.starts_with('/') {
+        disk.clone()
+    } else {
+        find_volume(controller, &requester.scope, VolumeKind::Disk, &disk)?.path
+    };
+    let (path, storages) = (Path::new(&path), controller.state().storages());
+    for storage in storages.values().filter(|it| path.starts_with(&it.path)) {
+        let (_, files) = list(controller, storage).await?;
+        if let Some(file) = files.iter().find(|it| Path::new(&it.path) == path) {
+            return reveal(&controller.state(), file);
         }
-        Err(Status::failed_precondition(format!(
-            "`{}` is not an encrypted disk; `bell disk keys` lists those",
-            excerpt(&disk)
-        )))
     }
+    Err(Error::refused(format!(
+        "`{}` is not an encrypted disk; `bell disk keys` lists those",
+        excerpt(&disk)
+    )))
 }
 
 pub struct NodeKeysApi(pub Arc<Controller>);
 
 impl NodeKeysApi {
     /// A removed node still has a valid certificate, and a witness has no use for keys.
-    fn check_caller<T>(&self, request: Request<T>) -> Result<T, Status> {
+    fn check_caller<T>(&self, request: Request<T>) -> Result<T, Error> {
         let caller = request.extensions().get::<ConnectInfo>().and_then(|it| it.identity.as_ref());
         if caller
             .is_some_and(|it| self.0.state().compute_nodes().any(|node| node.id == NodeId(it.id)))
         {
             Ok(request.into_inner())
         } else {
-            Err(Status::permission_denied(
-                "only a node of this cluster that runs VMs gets disk keys",
-            ))
+            Err(Error::denied("only a node of this cluster that runs VMs gets disk keys"))
         }
     }
 }
@@ -223,9 +217,8 @@ impl NodeKeys for NodeKeysApi {
         request: Request<v1::KeyFile>,
     ) -> Result<Response<v1::KeyFile>, Status> {
         let path = self.check_caller(request)?.path;
-        let id = KeyId::of(&path)
-            .ok_or_else(|| Status::invalid_argument("the file's name has no key ID"))?;
-        wrap(&self.0.state(), path, &DiskKey::generate(id)?).map(Response::new)
+        let id = KeyId::of(&path).ok_or_else(|| Error::invalid("the file's name has no key ID"))?;
+        Ok(Response::new(wrap(&self.0.state(), path, &DiskKey::generate(id)?)?))
     }
 
     async fn unwrap_key(
@@ -233,6 +226,6 @@ impl NodeKeys for NodeKeysApi {
         request: Request<v1::KeyFile>,
     ) -> Result<Response<v1::DiskKey>, Status> {
         let file = self.check_caller(request)?;
-        reveal(&self.0.state(), &file).map(Response::new)
+        Ok(Response::new(reveal(&self.0.state(), &file)?))
     }
 }

@@ -20,18 +20,21 @@ use bellwether_proto::v1;
 use prost::Message;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
-use tonic::Status;
 
 use super::new_volumes::follow_copy;
 use super::storages::normalised;
 use crate::base::agents::{storage, within};
-use crate::base::commit::{refusal, until};
+use crate::base::commit::{refusal, require_catalog, until};
+use crate::base::controller::Controller;
+use crate::base::error::Error;
 use crate::base::files::{self, CALL_TIMEOUT};
 use crate::base::rpc::BoxStream;
-use crate::scope::handler::AdminApi;
+use crate::scope::Requester;
+use crate::storage::storages::first_worker;
+use crate::tasks::job::run_task;
 use crate::tasks::{Begin, Job, Running, Step, Task, job};
 
-pub const MOVE_STORAGE: Job = job!(MoveStorage, AdminApi::copy_default_storage);
+pub const MOVE_STORAGE: Job = job!(MoveStorage, copy_default_storage);
 
 /// How long a resumed move waits for the node, which may have restarted together with the previous leader.
 const NODE_WAIT_MAX: Duration = Duration::from_secs(120);
@@ -43,148 +46,147 @@ const PASSES_MAX: usize = 3;
 #[derive(Default)]
 struct Beginning(Mutex<()>);
 
-impl AdminApi {
-    pub async fn move_default_storage(
-        &self,
-        request: v1::MoveStorageRequest,
-    ) -> Result<BoxStream<v1::WorkProgress>, Status> {
-        self.run_task(&MOVE_STORAGE, &request).await
-    }
+pub async fn move_default_storage(
+    controller: &Arc<Controller>,
+    requester: &Requester,
+    request: v1::MoveStorageRequest,
+) -> Result<BoxStream<v1::WorkProgress>, Error> {
+    run_task(controller, requester, &MOVE_STORAGE, &request).await
+}
 
-    async fn copy_default_storage(
-        &self,
-        request: v1::MoveStorageRequest,
-        task: &Arc<Task>,
-    ) -> Result<v1::WorkProgress, Status> {
-        self.require_catalog()?;
-        let to = normalised(&request.path);
-        let mut copy = self.copy_request(&to, task);
-        let target = Target::Storage(DEFAULT_STORAGE.into());
-        let turn = self.controller.part::<Beginning>().0.lock().await;
-        if !task.is_resumed {
-            // Refuse a second move now, or it could take over the directory that the first one has reserved.
-            drop(Running::reserve(&self.controller, Operation::MoveStorage, target.clone()).await?);
-            copy.from = self.check_movable(&to)?.0;
-            let mut worker = self.first_worker()?;
-            // Reserve the directory before the task exists. A later attempt can then tell it from an empty mount point.
-            if !copy.key.is_empty() {
-                let reserve = within(CALL_TIMEOUT, copy.clone());
-                let reserved = worker.client.begin_storage_copy(reserve).await;
-                reserved.map_err(|status| worker.failed(&status))?;
-            }
-        }
-        let subject = format!("move of the default storage to {}", to.display());
-        let (targets, request) = (vec![target], request.encode_to_vec());
-        task.begin(Begin { subject, targets, request, ..Begin::default() }).await?;
-        drop(turn);
-        if task.keeps_running() {
-            // Each attempt adds a step, so this number is higher than that of any earlier attempt.
-            copy.attempt = task.read(|work| work.steps.len() as u32) + 1;
-            task.note(Step::new(format!("attempt {}", copy.attempt), &())).await?;
-        }
-        let since_event = match self.copy_files(task, &to, &copy).await {
-            Ok(since_event) => since_event,
-            Err(status) => {
-                self.discard_copy(&to, copy).await;
-                return Err(status);
-            }
-        };
-        failpoint::hold("storage.copied").await;
-        let moved =
-            Change::Catalog(CatalogChange::MoveDefaultStorage { to: to.clone(), since_event });
-        match task.try_commit(Step::result(v1::WorkProgress::default()), moved).await {
-            Ok(_) => {}
-            Err(StepError::Rejected(status)) => {
-                self.discard_copy(&to, copy).await;
-                return Err(status);
-            }
-            // The copy may become the storage, so it must stay.
-            Err(StepError::OutcomeUnknown(status)) => return Err(status),
-        }
-        if !copy.key.is_empty()
-            && let Ok(mut worker) = self.first_worker()
-        {
-            let finish = within(CALL_TIMEOUT, copy);
-            let _else_the_journal_stays = worker.client.finish_storage_copy(finish).await;
-        }
-        Ok(v1::WorkProgress::default())
-    }
-
-    /// The request to the node, without its source. It has a key only if the node can resume and discard the copy.
-    fn copy_request(&self, to: &Path, task: &Task) -> v1::CopyStorageRequest {
-        let key = task.read(|work| work.key.clone());
-        let state = self.controller.state();
-        let is_resumable = state.version >= version::TASKS && files::can_resume(&state);
-        v1::CopyStorageRequest {
-            to: to.display().to_string(),
-            key: if is_resumable { key } else { String::new() },
-            ..Default::default()
+async fn copy_default_storage(
+    controller: &Arc<Controller>,
+    _: &Requester,
+    request: v1::MoveStorageRequest,
+    task: &Arc<Task>,
+) -> Result<v1::WorkProgress, Error> {
+    require_catalog(controller)?;
+    let to = normalised(&request.path);
+    let mut copy = copy_request(controller, &to, task);
+    let target = Target::Storage(DEFAULT_STORAGE.into());
+    let turn = controller.part::<Beginning>().0.lock().await;
+    if !task.is_resumed {
+        // Refuse a second move now, or it could take over the directory that the first one has reserved.
+        drop(Running::reserve(controller, Operation::MoveStorage, target.clone()).await?);
+        copy.from = check_movable(controller, &to)?.0;
+        let mut worker = first_worker(controller)?;
+        // Reserve the directory before the task exists. A later attempt can then tell it from an empty mount point.
+        if !copy.key.is_empty() {
+            let reserve = within(CALL_TIMEOUT, copy.clone());
+            let reserved = worker.client.begin_storage_copy(reserve).await;
+            reserved.map_err(|status| worker.failed(&status.into()))?;
         }
     }
-
-    /// Checks that the default storage can move now. Returns its path, which another move may have changed, and the
-    /// number of the next event.
-    fn check_movable(&self, to: &Path) -> Result<(String, u64), Status> {
-        let state = self.controller.state();
-        state.check_default_movable(to).map_err(refusal)?;
-        let from = state.storage(DEFAULT_STORAGE).map_err(refusal)?.path;
-        let mut repositories = state.backups.repositories.iter();
-        if let Some((name, _)) =
-            repositories.find(|it| Path::new(&it.1.location.path).starts_with(&from))
-        {
-            return Err(Status::failed_precondition(format!(
-                "cannot move the default storage: the backup repository {name} is inside it; make sure that you have its key file, \
-                 run `bell backup repo remove {name}`, and add it again at its new path after the move"
-            )));
-        }
-        Ok((from.display().to_string(), state.next_event))
+    let subject = format!("move of the default storage to {}", to.display());
+    let (targets, request) = (vec![target], request.encode_to_vec());
+    task.begin(Begin { subject, targets, request, ..Begin::default() }).await?;
+    drop(turn);
+    if task.keeps_running() {
+        // Each attempt adds a step, so this number is higher than that of any earlier attempt.
+        copy.attempt = task.read(|work| work.steps.len() as u32) + 1;
+        task.note(Step::new(format!("attempt {}", copy.attempt), &())).await?;
     }
-
-    /// Has the node copy the storage. Returns the number that the next event had when the last pass began.
-    async fn copy_files(
-        &self,
-        task: &Task,
-        to: &Path,
-        copy: &v1::CopyStorageRequest,
-    ) -> Result<u64, Status> {
-        if task.is_resumed {
-            let has_node = |state: &State| (!files::workers(state).is_empty()).then_some(());
-            let online = task.unless_cancelled(until(&self.controller, has_node));
-            timeout(NODE_WAIT_MAX, online).await.map_err(|_| files::no_worker())??;
+    let since_event = match copy_files(controller, task, &to, &copy).await {
+        Ok(since_event) => since_event,
+        Err(status) => {
+            discard_copy(controller, &to, copy).await;
+            return Err(status);
         }
-        let mut passes_left = if copy.key.is_empty() { 1 } else { PASSES_MAX };
-        loop {
-            let ((from, since_event), worker) = (self.check_movable(to)?, self.first_worker()?);
-            let vms = Vec::from_iter(
-                self.controller.state().vms.values().filter(|it| it.has_thin_checkpoint()).cloned(),
-            );
-            for vm in &vms {
-                super::thin::make_full(&self.controller, Some(task), vm, |_| true).await?;
-            }
-            let request = v1::CopyStorageRequest { from, ..copy.clone() };
-            let started = worker.client.clone().copy_storage(request).await;
-            follow_copy(Some(task), "copying the storage", &worker, started).await?;
-            passes_left -= 1;
-            if passes_left == 0 || self.check_movable(to)?.1 == since_event {
-                return Ok(since_event);
-            }
+    };
+    failpoint::hold("storage.copied").await;
+    let moved = Change::Catalog(CatalogChange::MoveDefaultStorage { to: to.clone(), since_event });
+    match task.try_commit(Step::result(v1::WorkProgress::default()), moved).await {
+        Ok(_) => {}
+        Err(StepError::Rejected(status)) => {
+            discard_copy(controller, &to, copy).await;
+            return Err(status);
+        }
+        // The copy may become the storage, so it must stay.
+        Err(StepError::OutcomeUnknown(status)) => return Err(status),
+    }
+    if !copy.key.is_empty()
+        && let Ok(mut worker) = first_worker(controller)
+    {
+        let finish = within(CALL_TIMEOUT, copy);
+        let _else_the_journal_stays = worker.client.finish_storage_copy(finish).await;
+    }
+    Ok(v1::WorkProgress::default())
+}
+
+/// The request to the node, without its source. It has a key only if the node can resume and discard the copy.
+fn copy_request(controller: &Controller, to: &Path, task: &Task) -> v1::CopyStorageRequest {
+    let key = task.read(|work| work.key.clone());
+    let state = controller.state();
+    let is_resumable = state.version >= version::TASKS && files::can_resume(&state);
+    v1::CopyStorageRequest {
+        to: to.display().to_string(),
+        key: if is_resumable { key } else { String::new() },
+        ..Default::default()
+    }
+}
+
+/// Checks that the default storage can move now. Returns its path, which another move may have changed, and the
+/// number of the next event.
+fn check_movable(controller: &Controller, to: &Path) -> Result<(String, u64), Error> {
+    let state = controller.state();
+    state.check_default_movable(to).map_err(refusal)?;
+    let from = state.storage(DEFAULT_STORAGE).map_err(refusal)?.path;
+    let mut repositories = state.backups.repositories.iter();
+    if let Some((name, _)) =
+        repositories.find(|it| Path::new(&it.1.location.path).starts_with(&from))
+    {
+        return Err(Error::refused(format!(
+            "cannot move the default storage: the backup repository {name} is inside it; make sure that you have its key file, \
+             run `bell backup repo remove {name}`, and add it again at its new path after the move"
+        )));
+    }
+    Ok((from.display().to_string(), state.next_event))
+}
+
+/// Has the node copy the storage. Returns the number that the next event had when the last pass began.
+async fn copy_files(
+    controller: &Controller,
+    task: &Task,
+    to: &Path,
+    copy: &v1::CopyStorageRequest,
+) -> Result<u64, Error> {
+    if task.is_resumed {
+        let has_node = |state: &State| (!files::workers(state).is_empty()).then_some(());
+        let online = task.unless_cancelled(until(controller, has_node));
+        timeout(NODE_WAIT_MAX, online).await.map_err(|_| files::no_worker())??;
+    }
+    let mut passes_left = if copy.key.is_empty() { 1 } else { PASSES_MAX };
+    loop {
+        let ((from, since_event), worker) =
+            (check_movable(controller, to)?, first_worker(controller)?);
+        let vms = Vec::from_iter(
+            controller.state().vms.values().filter(|it| it.has_thin_checkpoint()).cloned(),
+        );
+        for vm in &vms {
+            super::thin::make_full(controller, Some(task), vm, |_| true).await?;
+        }
+        let request = v1::CopyStorageRequest { from, ..copy.clone() };
+        let started = worker.client.clone().copy_storage(request).await;
+        follow_copy(Some(task), "copying the storage", &worker, started).await?;
+        passes_left -= 1;
+        if passes_left == 0 || check_movable(controller, to)?.1 == since_event {
+            return Ok(since_event);
         }
     }
+}
 
-    /// Removes a copy that has a key, unless its directory has become a storage. The node removes a copy without
-    /// a key itself, but only if it is incomplete.
-    async fn discard_copy(&self, to: &Path, mut copy: v1::CopyStorageRequest) {
-        let storages = self.controller.state().storages();
-        let is_used =
-            storages.values().any(|it| it.path.starts_with(to) || to.starts_with(&it.path));
-        if copy.key.is_empty() || is_used {
-            return;
-        }
-        let Ok(mut worker) = self.first_worker() else { return };
-        copy.from = storage(&self.controller.state());
-        let discarded = worker.client.discard_storage_copy(within(DISCARD_TIMEOUT, copy)).await;
-        if let Err(status) = discarded {
-            tracing::warn!(error = status.message(), "cannot remove an unused copy of the storage");
-        }
+/// Removes a copy that has a key, unless its directory has become a storage. The node removes a copy without
+/// a key itself, but only if it is incomplete.
+async fn discard_copy(controller: &Controller, to: &Path, mut copy: v1::CopyStorageRequest) {
+    let storages = controller.state().storages();
+    let is_used = storages.values().any(|it| it.path.starts_with(to) || to.starts_with(&it.path));
+    if copy.key.is_empty() || is_used {
+        return;
+    }
+    let Ok(mut worker) = first_worker(controller) else { return };
+    copy.from = storage(&controller.state());
+    let discarded = worker.client.discard_storage_copy(within(DISCARD_TIMEOUT, copy)).await;
+    if let Err(status) = discarded {
+        tracing::warn!(error = status.message(), "cannot remove an unused copy of the storage");
     }
 }

@@ -4,10 +4,10 @@
 use bellwether_core::storage::disk_move::Relocation;
 use bellwether_proto::v1;
 use bellwether_types::VmId;
-use tonic::{Code, Status};
 
 use crate::base::agents::{storage, within};
 use crate::base::controller::Controller;
+use crate::base::error::{Error, ErrorKind};
 use crate::base::files::CALL_TIMEOUT;
 
 /// Records a disk move on the default storage before the move is committed. If that storage is full, this returns a
@@ -16,16 +16,16 @@ pub async fn begin(
     controller: &Controller,
     vm: VmId,
     disk: &Relocation,
-) -> Result<Option<String>, Status> {
-    let Err(status) = record(controller, vm, disk, false).await else { return Ok(None) };
-    let (from, why) = (&disk.from, status.message());
-    if status.code() == Code::ResourceExhausted || bellwether_member::reports_full_storage(why) {
+) -> Result<Option<String>, Error> {
+    let Err(error) = record(controller, vm, disk, false).await else { return Ok(None) };
+    let (from, why) = (&disk.from, error.message());
+    if error.kind() == ErrorKind::Exhausted || bellwether_member::reports_full_storage(why) {
         return Ok(Some(format!(
             "the default storage is too full to record the move of disk {from}, so a recovery from an older \
              configuration would use that file; run `bell cluster backup` afterwards"
         )));
     }
-    Err(Status::failed_precondition(format!(
+    Err(Error::refused(format!(
         "cannot record the move of disk {from} on the default storage: {why}"
     )))
 }
@@ -33,8 +33,8 @@ pub async fn begin(
 /// Marks the move of a stopped VM's disk as complete in the record on the shared storage. A failure is only logged: the
 /// VM's next start marks the record, and until then the old and the new file are identical.
 pub async fn confirm(controller: &Controller, vm: VmId, disk: &Relocation) {
-    if let Err(status) = record(controller, vm, disk, true).await {
-        tracing::warn!(vm_id = %vm, reason = status.message(), "cannot record a disk move yet");
+    if let Err(error) = record(controller, vm, disk, true).await {
+        tracing::warn!(vm_id = %vm, reason = error.message(), "cannot record a disk move yet");
     }
 }
 
@@ -43,7 +43,7 @@ async fn record(
     vm: VmId,
     disk: &Relocation,
     is_committed: bool,
-) -> Result<(), Status> {
+) -> Result<(), Error> {
     let request = {
         let (state, Relocation { from, to }) = (controller.state(), disk.clone());
         let epoch = state.vms.get(&vm).map_or(0, |vm| vm.epoch.0);

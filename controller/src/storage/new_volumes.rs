@@ -16,11 +16,12 @@ use bellwether_proto::v1;
 use bellwether_types::encryption::KeyId;
 use bellwether_types::size::SECTOR_BYTES;
 use bellwether_types::vm::Spec;
-use tonic::{Response, Status, Streaming};
+use tonic::{Response, Streaming};
 use uuid::Uuid;
 
 use crate::base::commit::{commit, refusal};
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 use crate::base::files::{self, Worker};
 use crate::base::inventory::Hold;
 use crate::tasks::{Step, Task};
@@ -65,7 +66,7 @@ impl Keying {
         state: &State,
         storage: &str,
         kind: VolumeKind,
-    ) -> Result<Option<KeyId>, Status> {
+    ) -> Result<Option<KeyId>, Error> {
         let is_default = matches!(kind, VolumeKind::Disk | VolumeKind::Nvram)
             && state.catalog.encrypting.contains(storage);
         match self {
@@ -144,7 +145,7 @@ impl NewVolumes {
         role: &str,
         volume: Volume,
         vm: Option<&Spec>,
-    ) -> Result<Target, Status> {
+    ) -> Result<Target, Error> {
         self.add_with(role, (volume, Keying::ByStorage), vm).await
     }
 
@@ -154,7 +155,7 @@ impl NewVolumes {
         role: &str,
         (volume, keying): (Volume, Keying),
         vm: Option<&Spec>,
-    ) -> Result<Target, Status> {
+    ) -> Result<Target, Error> {
         self.add_as((role, &volume.name.clone()), (volume, keying), vm).await
     }
 
@@ -164,7 +165,7 @@ impl NewVolumes {
         (role, stem): (&str, &str),
         (volume, keying): (Volume, Keying),
         vm: Option<&Spec>,
-    ) -> Result<Target, Status> {
+    ) -> Result<Target, Error> {
         let (controller, kind) = (Arc::clone(&self.controller), volume.kind);
         let file_name = |storage: &str| {
             let plural = if kind == VolumeKind::Nvram { "" } else { "s" };
@@ -182,8 +183,8 @@ impl NewVolumes {
         role: &str,
         volume: Volume,
         vm: Option<&Spec>,
-        file_name: impl FnOnce(&str) -> Result<String, Status>,
-    ) -> Result<Target, Status> {
+        file_name: impl FnOnce(&str) -> Result<String, Error>,
+    ) -> Result<Target, Error> {
         let known = self.task.as_ref().and_then(|task| Self::recall(task, role));
         let name = known.as_ref().map_or(volume.storage.clone(), |path| {
             self.controller.state().storage_of(Path::new(path)).to_owned()
@@ -207,7 +208,7 @@ impl NewVolumes {
             .volume_at(Path::new(&path))
             .is_none_or(|it| it.state != VolumeState::Creating)
         {
-            return Err(Status::failed_precondition(format!(
+            return Err(Error::refused(format!(
                 "{path} was deleted before it was complete; try again"
             )));
         }
@@ -223,7 +224,7 @@ impl NewVolumes {
     }
 
     /// Commits a change, as a step of the task if there is one.
-    pub async fn commit(&self, step: Step, change: Change) -> Result<Outcome, Status> {
+    pub async fn commit(&self, step: Step, change: Change) -> Result<Outcome, Error> {
         match &self.task {
             Some(task) => task.commit(step, change).await,
             None => commit(&self.controller, change).await,
@@ -236,7 +237,7 @@ impl NewVolumes {
         target: Target,
         content: (&str, u64),
         step: &str,
-    ) -> Result<String, Status> {
+    ) -> Result<String, Error> {
         self.fill_for("", target, content, step).await
     }
 
@@ -247,7 +248,7 @@ impl NewVolumes {
         Target { file, worker }: Target,
         (source, bytes): (&str, u64),
         step: &str,
-    ) -> Result<String, Status> {
+    ) -> Result<String, Error> {
         let path = file.path.clone();
         let request = v1::CreateFileRequest {
             file: Some(file),
@@ -271,7 +272,7 @@ impl NewVolumes {
     }
 
     /// Commits the task's only volume as complete, and records it as the task's result.
-    pub async fn finish_one(&self, volume: v1::Volume) -> Result<v1::WorkProgress, Status> {
+    pub async fn finish_one(&self, volume: v1::Volume) -> Result<v1::WorkProgress, Error> {
         let (path, bytes) = (volume.path.clone(), volume.bytes);
         let done = v1::WorkProgress { volume: Some(volume), ..Default::default() };
         self.commit(
@@ -283,7 +284,7 @@ impl NewVolumes {
     }
 
     /// Returns `result` unchanged. If it is an error, the volumes that are not complete are removed first.
-    pub async fn settle<T>(self, result: Result<T, Status>) -> Result<T, Status> {
+    pub async fn settle<T>(self, result: Result<T, Error>) -> Result<T, Error> {
         for (path, _hold) in self.added.iter().filter(|_| result.is_err()) {
             let state = self.controller.state().catalog.volumes.get(path).map(|it| it.state);
             if state.is_some_and(|state| state != VolumeState::Ready) {
@@ -300,22 +301,24 @@ pub async fn follow_copy(
     task: Option<&Task>,
     step: &str,
     worker: &Worker,
-    started: Result<Response<Streaming<v1::FileProgress>>, Status>,
-) -> Result<v1::FileProgress, Status> {
+    started: Result<Response<Streaming<v1::FileProgress>>, tonic::Status>,
+) -> Result<v1::FileProgress, Error> {
     let report = |bytes, total_bytes| {
         task.iter().for_each(|it| it.progress.report(step, bytes, total_bytes))
     };
     let copy = async {
         report(0, 0);
         failpoint::hold("copy.begun").await;
-        let mut copy = started.map_err(|status| worker.failed(&status))?.into_inner();
-        while let Some(next) = copy.message().await.map_err(|status| worker.failed(&status))? {
+        let mut copy = started.map_err(|status| worker.failed(&status.into()))?.into_inner();
+        while let Some(next) =
+            copy.message().await.map_err(|status| worker.failed(&status.into()))?
+        {
             if next.done {
                 return Ok(next);
             }
             report(next.bytes, next.total_bytes);
         }
-        Err(worker.failed(&Status::aborted("the copy ended early")))
+        Err(worker.failed(&Error::aborted("the copy ended early")))
     };
     match task {
         Some(task) => task.unless_cancelled(copy).await,

@@ -6,10 +6,11 @@ use std::time::{Duration, Instant};
 
 use bellwether_core::state::Node;
 use bellwether_proto::v1;
-use tonic::{Code, Request, Status};
+use tonic::Request;
 use uuid::Uuid;
 
 use crate::base::controller::Controller;
+use crate::base::error::{Error, ErrorKind};
 
 /// The timeout of one call to an agent.
 const RPC_TIMEOUT: Duration = Duration::from_secs(15);
@@ -69,7 +70,7 @@ impl Probe<'_> {
         let mut agent = self.controller.links.agent(holder).map_err(Fault::Unfinished)?;
         let by = |node: &Node| {
             let name = node.name.clone();
-            move |status: Status| Fault::Unfinished(format!("{name}: {}", error_text(&status)))
+            move |error: Error| Fault::Unfinished(format!("{name}: {}", error_text(&error)))
         };
         let asked = agent.hold_trial(request.clone());
         let mut held = within(asked).await.map_err(by(holder))?.into_inner();
@@ -107,8 +108,8 @@ impl Probe<'_> {
         Ok(ProbeReport { text, wall_offset_ms })
     }
 
-    async fn look(&self, node: &Node, request: v1::TrialRequest) -> Result<Seen, Status> {
-        let mut agent = self.controller.links.agent(node).map_err(Status::unavailable)?;
+    async fn look(&self, node: &Node, request: v1::TrialRequest) -> Result<Seen, Error> {
+        let mut agent = self.controller.links.agent(node).map_err(Error::unavailable)?;
         let mut request = Request::new(request);
         request.set_timeout(RPC_TIMEOUT);
         let asked_us = self.controller.clock.now_us();
@@ -119,18 +120,19 @@ impl Probe<'_> {
     }
 }
 
-pub async fn within<T>(asked: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
-    let late =
-        |_| Status::deadline_exceeded(format!("no response within {} s", RPC_TIMEOUT.as_secs()));
-    tokio::time::timeout(RPC_TIMEOUT, asked).await.map_err(late)?
+pub async fn within<T>(
+    asked: impl Future<Output = Result<T, impl Into<Error>>>,
+) -> Result<T, Error> {
+    let late = |_| Error::timed_out(format!("no response within {} s", RPC_TIMEOUT.as_secs()));
+    tokio::time::timeout(RPC_TIMEOUT, asked).await.map_err(late)?.map_err(Into::into)
 }
 
-fn error_text(status: &Status) -> String {
-    match status.code() {
-        Code::Unimplemented => {
+fn error_text(error: &Error) -> String {
+    match error.kind() {
+        ErrorKind::Unsupported => {
             "the agent is too old to run the storage probe; upgrade the node".to_owned()
         }
-        _ => status.message().to_owned(),
+        _ => error.message().to_owned(),
     }
 }
 
@@ -139,15 +141,15 @@ fn judge_held(
     holder: &str,
     reader: &str,
     word: &str,
-    seen: Result<&v1::TrialSight, &Status>,
+    seen: Result<&v1::TrialSight, &Error>,
 ) -> Result<(), Fault> {
     let text = match seen {
-        Err(status) if status.code() == Code::NotFound => format!(
+        Err(error) if error.kind() == ErrorKind::NotFound => format!(
             "{reader} cannot see the file that {holder} wrote ({reader}: {}): the nodes use \
              different storage; mount the same shared storage on both",
-            error_text(status)
+            error_text(error)
         ),
-        Err(status) => return Err(Fault::Unfinished(format!("{reader}: {}", error_text(status)))),
+        Err(error) => return Err(Fault::Unfinished(format!("{reader}: {}", error_text(error)))),
         Ok(observation) if observation.word != word => {
             format!("{reader} read different data from what {holder} wrote and flushed")
         }
@@ -170,10 +172,10 @@ mod tests {
 
     #[test]
     fn storage_is_shared_only_if_the_reader_sees_the_content_and_the_lock() {
-        fn judge(seen: Result<&v1::TrialSight, &Status>) -> Result<(), Fault> {
+        fn judge(seen: Result<&v1::TrialSight, &Error>) -> Result<(), Fault> {
             judge_held("a", "b", "w", seen)
         }
-        fn apart(seen: Result<&v1::TrialSight, &Status>) -> String {
+        fn apart(seen: Result<&v1::TrialSight, &Error>) -> String {
             match judge(seen) {
                 Err(Fault::Apart(text)) => text,
                 other => panic!("{other:?}"),
@@ -182,9 +184,9 @@ mod tests {
         assert_eq!(judge(Ok(&observation("w", true))), Ok(()));
         assert!(apart(Ok(&observation("w", false))).contains("a VM could run twice"));
         assert!(apart(Ok(&observation("v", true))).contains("different data"));
-        let missing = Status::not_found("/s/claims/trial-x: No such file or directory");
+        let missing = Error::not_found("/s/claims/trial-x: No such file or directory");
         assert!(apart(Err(&missing)).contains("different storage"));
-        let other = Status::failed_precondition("it is mounted with \"nolock\"");
+        let other = Error::refused("it is mounted with \"nolock\"");
         let unfinished = Err(Fault::Unfinished("b: it is mounted with \"nolock\"".into()));
         assert_eq!(judge(Err(&other)), unfinished, "that is no word on what they have");
     }

@@ -10,11 +10,11 @@ use bellwether_proto::v1;
 use bellwether_types::VmId;
 use bellwether_types::capability::SAFEGUARDS;
 use tokio::time::Instant;
-use tonic::Status;
 
 use crate::base::agents::{SHORT, on_any_node, storage, within};
 use crate::base::commit::confirm;
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 use crate::base::pace::Changes;
 
 /// Short, because a recovery takes a revert that is still recorded for unfinished.
@@ -54,7 +54,7 @@ fn wanted(state: &State, beginning: Option<VmId>) -> v1::RecordSafeguardsRequest
 }
 
 /// Writes the records of the current state.
-async fn write(controller: &Controller, beginning: Option<VmId>) -> Result<(), Status> {
+async fn write(controller: &Controller, beginning: Option<VmId>) -> Result<(), Error> {
     let mut last = controller.part::<LastWrite>().0.lock().await;
     *last = None;
     // A deposed leader must not replace the records with those of its outdated state.
@@ -70,24 +70,24 @@ async fn write(controller: &Controller, beginning: Option<VmId>) -> Result<(), S
 }
 
 /// Must succeed before the other site can fail over by itself.
-pub async fn record_witnesses(controller: &Controller) -> Result<(), Status> {
+pub async fn record_witnesses(controller: &Controller) -> Result<(), Error> {
     // During an upgrade from release 0.3, the records are written as soon as an agent can do that.
     if controller.state().version < SITE_SAFEGUARDS && !is_supported(&controller.state()) {
         return Ok(());
     }
-    let Err(status) = write(controller, None).await else { return Ok(()) };
-    let text = format!("cannot record the witness on the storage: {}", status.message());
-    Err(Status::new(status.code(), text))
+    let Err(error) = write(controller, None).await else { return Ok(()) };
+    let text = format!("cannot record the witness on the storage: {}", error.message());
+    Err(Error::new(error.kind(), text))
 }
 
 /// Must succeed after the VM's revert is committed, and before it changes a disk.
-pub async fn record_revert(controller: &Controller, vm: VmId) -> Result<(), Status> {
+pub async fn record_revert(controller: &Controller, vm: VmId) -> Result<(), Error> {
     if !is_supported(&controller.state()) {
         return Ok(());
     }
-    let Err(status) = write(controller, Some(vm)).await else { return Ok(()) };
-    let text = format!("cannot record the revert on the default storage: {}", status.message());
-    Err(Status::new(status.code(), text))
+    let Err(error) = write(controller, Some(vm)).await else { return Ok(()) };
+    let text = format!("cannot record the revert on the default storage: {}", error.message());
+    Err(Error::new(error.kind(), text))
 }
 
 /// Keeps the records up to date, while this controller leads.

@@ -9,17 +9,17 @@ use bellwether_core::storage::catalog::{CatalogChange, Storage, is_low};
 use bellwether_proto::v1;
 use bellwether_types::size::is_full;
 use futures::future::join_all;
-use tonic::Status;
 
 use super::contents::{adopt_storage, survey_new_storage};
 use crate::base::agents::within;
-use crate::base::commit::refusal;
+use crate::base::commit::{refusal, require_catalog};
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 use crate::base::files::{self, CALL_TIMEOUT, Worker};
-use crate::scope::handler::AdminApi;
+use crate::scope::Requester;
 
 /// Asks a node for the space on a storage.
-pub async fn space(controller: &Controller, storage: &Storage) -> Result<v1::StorageSpace, Status> {
+pub async fn space(controller: &Controller, storage: &Storage) -> Result<v1::StorageSpace, Error> {
     let space = Worker::find(controller, storage, None).await?.check(storage).await?;
     Ok(super::ceph::limit_space(controller, &storage.path, space))
 }
@@ -43,91 +43,95 @@ pub async fn full(controller: &Controller, limit: Duration) -> BTreeSet<String> 
     full
 }
 
-impl AdminApi {
-    pub async fn list_storages(
-        &self,
-        v1::ListStoragesRequest { name }: v1::ListStoragesRequest,
-    ) -> Result<v1::ListStoragesReply, Status> {
-        let mut storages = self.controller.state().storages();
-        if !name.is_empty() {
-            storages =
-                [(name.clone(), self.controller.state().storage(&name).map_err(refusal)?)].into();
-        }
-        let checked = storages.iter().map(|(name, storage)| self.checked(name, storage));
-        Ok(v1::ListStoragesReply { storages: join_all(checked).await })
+pub async fn list_storages(
+    controller: &Controller,
+    _: &Requester,
+    v1::ListStoragesRequest { name }: v1::ListStoragesRequest,
+) -> Result<v1::ListStoragesReply, Error> {
+    let mut storages = controller.state().storages();
+    if !name.is_empty() {
+        storages = [(name.clone(), controller.state().storage(&name).map_err(refusal)?)].into();
     }
+    let checked = storages.iter().map(|(name, storage)| checked_storage(controller, name, storage));
+    Ok(v1::ListStoragesReply { storages: join_all(checked).await })
+}
 
-    /// Checks a storage from every online node.
-    pub async fn checked(&self, name: &str, storage: &Storage) -> v1::Storage {
-        let nodes = files::workers(&self.controller.state());
-        let check = async |node: &Node| Worker::on(&self.controller, node)?.check(storage).await;
-        let answers = join_all(nodes.iter().map(check)).await;
-        let space = answers.iter().flatten().next().copied().unwrap_or_default();
-        let space = super::ceph::limit_space(&self.controller, &storage.path, space);
-        let checks = nodes.iter().zip(answers).map(|(node, answer)| v1::StorageCheck {
-            node: node.name.clone(),
-            problem: answer.err().map(|status| status.message().into()).unwrap_or_default(),
-        });
-        let state = self.controller.state();
-        let volumes = state.catalog.volumes.values().filter(|volume| volume.storage == name);
-        v1::Storage {
-            name: name.into(),
-            path: storage.path.display().to_string(),
-            total_bytes: space.total_bytes,
-            free_bytes: space.free_bytes,
-            provisioned_bytes: volumes.map(|volume| volume.bytes).sum(),
-            low_on_space: is_low(false, space.free_bytes, space.total_bytes),
-            checks: checks.collect(),
-            encrypt: state.catalog.encrypting.contains(name),
-        }
+/// Checks a storage from every online node.
+pub async fn checked_storage(
+    controller: &Controller,
+    name: &str,
+    storage: &Storage,
+) -> v1::Storage {
+    let nodes = files::workers(&controller.state());
+    let check = async |node: &Node| Worker::on(controller, node)?.check(storage).await;
+    let answers = join_all(nodes.iter().map(check)).await;
+    let space = answers.iter().flatten().next().copied().unwrap_or_default();
+    let space = super::ceph::limit_space(controller, &storage.path, space);
+    let checks = nodes.iter().zip(answers).map(|(node, answer)| v1::StorageCheck {
+        node: node.name.clone(),
+        problem: answer.err().map(|status| status.message().into()).unwrap_or_default(),
+    });
+    let state = controller.state();
+    let volumes = state.catalog.volumes.values().filter(|volume| volume.storage == name);
+    v1::Storage {
+        name: name.into(),
+        path: storage.path.display().to_string(),
+        total_bytes: space.total_bytes,
+        free_bytes: space.free_bytes,
+        provisioned_bytes: volumes.map(|volume| volume.bytes).sum(),
+        low_on_space: is_low(false, space.free_bytes, space.total_bytes),
+        checks: checks.collect(),
+        encrypt: state.catalog.encrypting.contains(name),
     }
+}
 
-    pub(super) fn first_worker(&self) -> Result<Worker, Status> {
-        let nodes = files::workers(&self.controller.state());
-        Worker::on(&self.controller, nodes.first().ok_or_else(files::no_worker)?)
-    }
+pub(super) fn first_worker(controller: &Controller) -> Result<Worker, Error> {
+    let nodes = files::workers(&controller.state());
+    Worker::on(controller, nodes.first().ok_or_else(files::no_worker)?)
+}
 
-    pub async fn add_storage(
-        &self,
-        v1::AddStorageRequest { name, path }: v1::AddStorageRequest,
-    ) -> Result<v1::Storage, Status> {
-        self.require_catalog()?;
-        let mut storage = Storage { path: normalised(&path), marker: String::new() };
-        self.controller.state().check_new_storage(&name, &storage.path).map_err(refusal)?;
-        let worker = self.first_worker()?;
-        let request = within(CALL_TIMEOUT, files::storage_ref(&storage));
-        let marked = worker.client.clone().mark_storage(request).await;
-        storage.marker = marked.map_err(|status| worker.failed(&status))?.into_inner().marker;
-        let checked = self.checked(&name, &storage).await;
-        if let Some(check) = checked.checks.iter().find(|check| !check.problem.is_empty()) {
-            return Err(Status::failed_precondition(format!(
-                "{} does not see the same directory as {}: {}",
-                check.node, worker.node, check.problem
-            )));
-        }
-        // List it first, while no task can write there.
-        let found = survey_new_storage(&self.controller, &name, &storage).await?;
-        files::change(&self.controller, CatalogChange::AddStorage { name, storage }).await?;
-        if let Some(contents) = found {
-            adopt_storage(&self.controller, &contents).await.map_err(|status| {
-                let text = format!(
-                    "the storage was added, but its files may not be adopted: {}; if `bell disk list` lacks them, \
-                     remove the storage and add it again",
-                    status.message()
-                );
-                Status::new(status.code(), text)
-            })?;
-        }
-        Ok(checked)
+pub async fn add_storage(
+    controller: &Controller,
+    _: &Requester,
+    v1::AddStorageRequest { name, path }: v1::AddStorageRequest,
+) -> Result<v1::Storage, Error> {
+    require_catalog(controller)?;
+    let mut storage = Storage { path: normalised(&path), marker: String::new() };
+    controller.state().check_new_storage(&name, &storage.path).map_err(refusal)?;
+    let worker = first_worker(controller)?;
+    let request = within(CALL_TIMEOUT, files::storage_ref(&storage));
+    let marked = worker.client.clone().mark_storage(request).await;
+    storage.marker = marked.map_err(|status| worker.failed(&status.into()))?.into_inner().marker;
+    let checked = checked_storage(controller, &name, &storage).await;
+    if let Some(check) = checked.checks.iter().find(|check| !check.problem.is_empty()) {
+        return Err(Error::refused(format!(
+            "{} does not see the same directory as {}: {}",
+            check.node, worker.node, check.problem
+        )));
     }
+    // List it first, while no task can write there.
+    let found = survey_new_storage(controller, &name, &storage).await?;
+    files::change(controller, CatalogChange::AddStorage { name, storage }).await?;
+    if let Some(contents) = found {
+        adopt_storage(controller, &contents).await.map_err(|status| {
+            let text = format!(
+                "the storage was added, but its files may not be adopted: {}; if `bell disk list` lacks them, \
+                 remove the storage and add it again",
+                status.message()
+            );
+            Error::new(status.kind(), text)
+        })?;
+    }
+    Ok(checked)
+}
 
-    pub async fn remove_storage(
-        &self,
-        v1::StorageRequest { name }: v1::StorageRequest,
-    ) -> Result<v1::Done, Status> {
-        files::change(&self.controller, CatalogChange::RemoveStorage { name }).await?;
-        Ok(v1::Done {})
-    }
+pub async fn remove_storage(
+    controller: &Controller,
+    _: &Requester,
+    v1::StorageRequest { name }: v1::StorageRequest,
+) -> Result<v1::Done, Error> {
+    files::change(controller, CatalogChange::RemoveStorage { name }).await?;
+    Ok(v1::Done {})
 }
 
 /// Removes doubled and trailing slashes from a path.

@@ -3,7 +3,7 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bellwether_core::command::Change;
@@ -14,14 +14,14 @@ use bellwether_proto::v1;
 use bellwether_proto::v1::thin_copy_request::Verb;
 use bellwether_types::NodeId;
 use futures::StreamExt;
-use tonic::Status;
+use parking_lot::Mutex;
 
 use super::new_volumes::follow_copy;
 use crate::base::agents::within;
 use crate::base::commit::{commit, refusal};
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 use crate::base::files::{CALL_TIMEOUT, Worker, file_ref, storage_ref, workers};
-use crate::base::lock;
 use crate::base::pace::Changes;
 use crate::tasks::Task;
 
@@ -36,7 +36,7 @@ struct Seen(Mutex<BTreeMap<String, v1::ThinCopyStatus>>);
 fn prepare(
     controller: &Controller,
     (disk, copy): (&str, &str),
-) -> Result<(Storage, v1::ThinCopyRequest), Status> {
+) -> Result<(Storage, v1::ThinCopyRequest), Error> {
     let state = controller.state();
     let storage = Some(storage_ref(&state.storage(DEFAULT_STORAGE).map_err(refusal)?));
     let request = v1::ThinCopyRequest {
@@ -55,7 +55,7 @@ pub async fn change(
     vm: &Vm,
     verb: Verb,
     files: (&str, &str),
-) -> Result<u64, Status> {
+) -> Result<u64, Error> {
     let step = match verb {
         Verb::Take => "taking the checkpoint",
         Verb::Verify => "verifying the checkpoint",
@@ -68,7 +68,7 @@ pub async fn change(
         // A later leader may have finished this work, and the VM may have run since.
         crate::base::commit::confirm(controller)
             .await
-            .map_err(|it| Status::aborted(it.message()))?;
+            .map_err(|it| Error::aborted(it.message()))?;
         let started = worker
             .checkpoints
             .change_thin_copy(v1::ThinCopyRequest { verb: verb.into(), ..request })
@@ -88,7 +88,7 @@ pub async fn make_full(
     task: Option<&Task>,
     vm: &Vm,
     is_replaced: impl Fn(&str) -> bool,
-) -> Result<(), Status> {
+) -> Result<(), Error> {
     let disks = BTreeMap::from_iter(
         controller.state().thin_copies(vm).into_iter().map(|it| (it.disk, it.path)),
     );
@@ -102,7 +102,7 @@ pub async fn make_full(
 }
 
 /// Prefers the runner's node. On CephFS, a look from another node makes the writer give up its cached state.
-async fn inspector(controller: &Controller, storage: &Storage, vm: &Vm) -> Result<Worker, Status> {
+async fn inspector(controller: &Controller, storage: &Storage, vm: &Vm) -> Result<Worker, Error> {
     let runner = vm.place.runner().map(|it| it.node);
     let nodes = workers(&controller.state());
     if let Some(node) = preferred_inspector(&nodes, runner) {
@@ -120,7 +120,7 @@ fn preferred_inspector(workers: &[Node], runner: Option<NodeId>) -> Option<&Node
 }
 
 /// Inspects a VM's copies, and records those that are invalid.
-pub async fn refresh(controller: &Controller, vm: &Vm) -> Result<(), Status> {
+pub async fn refresh(controller: &Controller, vm: &Vm) -> Result<(), Error> {
     let (copies, mut reasons) = (controller.state().thin_copies(vm), BTreeMap::new());
     let mut inspectors = BTreeMap::new();
     for copy in copies {
@@ -130,11 +130,11 @@ pub async fn refresh(controller: &Controller, vm: &Vm) -> Result<(), Status> {
             Entry::Vacant(new) => new.insert(inspector(controller, &storage, vm).await?),
         };
         let status = worker.checkpoints.inspect_thin_copy(within(CALL_TIMEOUT, request)).await;
-        let status = status.map_err(|it| worker.failed(&it))?.into_inner();
+        let status = status.map_err(|it| worker.failed(&it.into()))?.into_inner();
         if !status.invalid.is_empty() {
             reasons.insert(copy.path.clone(), status.invalid.clone());
         }
-        lock(&controller.part::<Seen>().0).insert(copy.path, status);
+        controller.part::<Seen>().0.lock().insert(copy.path, status);
     }
     if reasons != vm.profile.invalid_copies {
         let change = ProfileChange::NoteInvalidCopies { reasons };
@@ -152,7 +152,7 @@ pub async fn watch(controller: Arc<Controller>) {
         let paths = BTreeSet::from_iter(
             vms.iter().flat_map(|vm| controller.state().thin_copies(vm)).map(|it| it.path),
         );
-        lock(&controller.part::<Seen>().0).retain(|path, _| paths.contains(path));
+        controller.part::<Seen>().0.lock().retain(|path, _| paths.contains(path));
         let each = futures::stream::iter(vms).for_each_concurrent(VMS_AT_ONCE, |vm| async move {
             if let Err(status) = refresh(controller, &vm).await {
                 tracing::debug!(vm_id = %vm.id, error = status.message(), "cannot inspect thin checkpoints");
@@ -174,7 +174,7 @@ pub fn describe(
     for shown in checkpoints.iter_mut().filter(|it| it.state != "taking") {
         shown.thin = false;
         for copy in copies.iter().filter(|it| it.checkpoint == shown.name) {
-            let status = lock(&seen.0).get(&copy.path).cloned().unwrap_or_default();
+            let status = seen.0.lock().get(&copy.path).cloned().unwrap_or_default();
             shown.bytes += status.bytes;
             shown.thin |= !status.full;
         }

@@ -14,28 +14,29 @@ use bellwether_types::size::describe;
 use bellwether_types::text::excerpt;
 use bellwether_types::vm::Spec;
 use prost::Message;
-use tonic::Status;
 
 use super::new_volumes::{self, Keying, NewVolumes};
 use crate::base::agents;
 use crate::base::agents::{outcome_unknown, within};
-use crate::base::commit::{commit, refusal};
+use crate::base::commit::{commit, refusal, require_catalog};
+use crate::base::controller::Controller;
+use crate::base::error::Error;
 use crate::base::files::{self, CALL_TIMEOUT, Worker};
 use crate::base::rpc::BoxStream;
-use crate::scope::Scope;
-use crate::scope::handler::AdminApi;
-use crate::scope::listing::COMPLETE_LISTS;
+use crate::scope::listing::{COMPLETE_LISTS, run_listing};
+use crate::scope::{Requester, Scope};
+use crate::tasks::job::run_task;
 use crate::tasks::{Begin, Job, Task, job};
 
-pub const CREATE_DISK: Job = job!(CreateDisk, AdminApi::write_new_disk);
+pub const CREATE_DISK: Job = job!(CreateDisk, write_new_disk);
 /// How long the cluster keeps an export.
 pub const EXPORT_KEPT_MS: u64 = 24 * 3_600_000;
 
-pub fn kind_of(word: &str) -> Result<VolumeKind, Status> {
+pub fn kind_of(word: &str) -> Result<VolumeKind, Error> {
     let kind = [VolumeKind::Disk, VolumeKind::Image, VolumeKind::Export]
         .into_iter()
         .find(|it| it.as_str() == word);
-    kind.ok_or_else(|| Status::invalid_argument("the kind of a volume is disk, image or export"))
+    kind.ok_or_else(|| Error::invalid("the kind of a volume is disk, image or export"))
 }
 
 pub fn view(scope: &Scope, state: &State, path: &str, volume: &Volume) -> v1::Volume {
@@ -70,301 +71,331 @@ pub fn view(scope: &Scope, state: &State, path: &str, volume: &Volume) -> v1::Vo
     }
 }
 
-impl AdminApi {
-    /// A volume that is complete, and that the caller sees.
-    pub fn find_volume(&self, kind: VolumeKind, name: &str) -> Result<v1::Volume, Status> {
-        let (state, word) = (self.controller.state(), kind.as_str());
-        match state.find_volume(kind, name).filter(|(_, it)| self.scope.sees_volume(&state, it)) {
-            Some((path, it)) if it.state == VolumeState::Ready => {
-                Ok(view(&self.scope, &state, path, it))
-            }
-            Some((path, _)) => Err(Status::failed_precondition(format!(
-                "the {word} {name} {}",
-                state.being_created(path)
-            ))),
-            None if kind == VolumeKind::Export => Err(Status::not_found(format!(
-                "there is no export `{}`; an export is kept for a day, so export the VM again",
-                excerpt(name)
-            ))),
-            None => Err(Status::not_found(format!(
-                "there is no {word} `{name}`; see `bell {word} list`"
-            ))),
+/// A volume that is complete, and that the caller sees.
+pub fn find_volume(
+    controller: &Controller,
+    scope: &Scope,
+    kind: VolumeKind,
+    name: &str,
+) -> Result<v1::Volume, Error> {
+    let (state, word) = (controller.state(), kind.as_str());
+    match state.find_volume(kind, name).filter(|(_, it)| scope.sees_volume(&state, it)) {
+        Some((path, it)) if it.state == VolumeState::Ready => Ok(view(scope, &state, path, it)),
+        Some((path, _)) => {
+            Err(Error::refused(format!("the {word} {name} {}", state.being_created(path))))
+        }
+        None if kind == VolumeKind::Export => Err(Error::not_found(format!(
+            "there is no export `{}`; an export is kept for a day, so export the VM again",
+            excerpt(name)
+        ))),
+        None => {
+            Err(Error::not_found(format!("there is no {word} `{name}`; see `bell {word} list`")))
         }
     }
+}
 
-    pub async fn list_volumes(
-        &self,
-        request: v1::ListVolumesRequest,
-    ) -> Result<v1::ListVolumesReply, Status> {
-        let kind = kind_of(&request.kind)?;
-        self.listing(&COMPLETE_LISTS, move |api| {
-            let paths = Vec::from_iter(api.controller.state().catalog.volumes.keys().cloned());
-            let describe = |path: String| {
-                let state = api.controller.state();
-                let volume = state.catalog.volumes.get(&path)?;
-                let is_listed = volume.kind == kind && api.scope.sees_volume(&state, volume);
-                is_listed.then(|| view(&api.scope, &state, &path, volume))
-            };
-            let mut volumes: Vec<_> = paths.into_iter().filter_map(describe).collect();
-            volumes.sort_by(|a, b| a.name.cmp(&b.name));
-            v1::ListVolumesReply { volumes }
+pub async fn list_volumes(
+    controller: &Arc<Controller>,
+    requester: &Requester,
+    request: v1::ListVolumesRequest,
+) -> Result<v1::ListVolumesReply, Error> {
+    let kind = kind_of(&request.kind)?;
+    run_listing(controller, &requester.scope, &COMPLETE_LISTS, move |controller, scope| {
+        let paths = Vec::from_iter(controller.state().catalog.volumes.keys().cloned());
+        let describe = |path: String| {
+            let state = controller.state();
+            let volume = state.catalog.volumes.get(&path)?;
+            let is_listed = volume.kind == kind && scope.sees_volume(&state, volume);
+            is_listed.then(|| view(scope, &state, &path, volume))
+        };
+        let mut volumes: Vec<_> = paths.into_iter().filter_map(describe).collect();
+        volumes.sort_by(|a, b| a.name.cmp(&b.name));
+        v1::ListVolumesReply { volumes }
+    })
+    .await
+}
+
+pub async fn create_disk(
+    controller: &Arc<Controller>,
+    requester: &Requester,
+    disk: v1::NewDisk,
+) -> Result<BoxStream<v1::WorkProgress>, Error> {
+    run_task(controller, requester, &CREATE_DISK, &disk).await
+}
+
+async fn write_new_disk(
+    controller: &Controller,
+    requester: &Requester,
+    mut disk: v1::NewDisk,
+    task: &Arc<Task>,
+) -> Result<v1::WorkProgress, Error> {
+    require_catalog(controller)?;
+    disk.pool = requester.scope.pool_for_new(&controller.state(), &disk.pool)?;
+    requester.scope.place_disk(&controller.state(), &mut disk)?;
+    if check_new_disk(controller, &requester.scope, &disk)?.is_some() {
+        if !task.is_resumed {
+            let volume = new_volumes::volume(VolumeKind::Disk, &disk.name, &disk.storage, "");
+            controller.state().check_new_volume(&volume).map_err(refusal)?;
+        }
+        let subject =
+            format!("copy of image {} to disk {}", excerpt(&disk.image), excerpt(&disk.name));
+        task.begin(Begin {
+            subject,
+            pool: disk.pool.clone(),
+            request: disk.encode_to_vec(),
+            ..Begin::default()
         })
-        .await
+        .await?;
     }
+    let mut new = NewVolumes::of_task(task);
+    let created = async {
+        let path = write_disk(controller, &requester.scope, &mut new, (0, &disk), None).await?;
+        new.finish_one(as_finished(controller, &requester.scope, &new, &path)?).await
+    };
+    let created = created.await;
+    new.settle(created).await
+}
 
-    pub async fn create_disk(
-        &self,
-        disk: v1::NewDisk,
-    ) -> Result<BoxStream<v1::WorkProgress>, Status> {
-        self.run_task(&CREATE_DISK, &disk).await
+/// Describes a volume whose file has been written, as the volume will appear once it is committed as complete.
+pub fn as_finished(
+    controller: &Controller,
+    scope: &Scope,
+    new: &NewVolumes,
+    path: &str,
+) -> Result<v1::Volume, Error> {
+    let state = controller.state();
+    let deleted = || Error::refused("the volume was deleted before it was complete; try again");
+    let (volume, bytes) =
+        state.catalog.volumes.get(path).zip(new.finished.get(path)).ok_or_else(deleted)?;
+    Ok(view(
+        scope,
+        &state,
+        path,
+        &Volume { state: VolumeState::Ready, bytes: *bytes, ..volume.clone() },
+    ))
+}
+
+/// Checks a disk that is to be created. Returns the image from which it will be copied, or `None` for an empty
+/// disk.
+pub fn check_new_disk(
+    controller: &Controller,
+    scope: &Scope,
+    disk: &v1::NewDisk,
+) -> Result<Option<v1::Volume>, Error> {
+    check_size(disk.bytes).map_err(refusal)?;
+    if disk.image.is_empty() {
+        let no_size = || Error::invalid("an empty disk needs a size, such as 20G");
+        return if disk.bytes == 0 { Err(no_size()) } else { Ok(None) };
     }
+    let image = find_volume(controller, scope, VolumeKind::Image, &disk.image)?;
+    if disk.bytes != 0 && disk.bytes < image.bytes {
+        Err(Error::invalid(format!(
+            "a disk of {} is smaller than the image {}, which has {}; give a larger size, or none",
+            describe(disk.bytes),
+            image.name,
+            describe(image.bytes)
+        )))
+    } else {
+        Ok(Some(image))
+    }
+}
 
-    async fn write_new_disk(
-        &self,
-        mut disk: v1::NewDisk,
-        task: &Arc<Task>,
-    ) -> Result<v1::WorkProgress, Status> {
-        self.require_catalog()?;
-        disk.pool = self.scope.pool_for_new(&self.controller.state(), &disk.pool)?;
-        self.scope.place_disk(&self.controller.state(), &mut disk)?;
-        if self.check_new_disk(&disk)?.is_some() {
-            if !task.is_resumed {
-                let volume = new_volumes::volume(VolumeKind::Disk, &disk.name, &disk.storage, "");
-                self.controller.state().check_new_volume(&volume).map_err(refusal)?;
-            }
-            let subject =
-                format!("copy of image {} to disk {}", excerpt(&disk.image), excerpt(&disk.name));
-            task.begin(Begin {
-                subject,
-                pool: disk.pool.clone(),
-                request: disk.encode_to_vec(),
-                ..Begin::default()
-            })
-            .await?;
+/// Records a disk and writes its file. Returns the path.
+pub async fn write_disk(
+    controller: &Controller,
+    scope: &Scope,
+    new: &mut NewVolumes,
+    (place, disk): (usize, &v1::NewDisk),
+    vm: Option<&Spec>,
+) -> Result<String, Error> {
+    let image = check_new_disk(controller, scope, disk)?;
+    let bytes = disk.bytes.max(image.as_ref().map_or(0, |image| image.bytes));
+    let (step, origin, source) = match image {
+        Some(image) => {
+            (format!("copying image {}", image.name), format!("image {}", image.name), image.path)
         }
-        let mut new = NewVolumes::of_task(task);
-        let created = async {
-            let path = self.write_disk(&mut new, (0, &disk), None).await?;
-            new.finish_one(self.as_finished(&new, &path)?).await
-        };
-        let created = created.await;
-        new.settle(created).await
-    }
+        None => (format!("creating disk {}", disk.name), String::new(), String::new()),
+    };
+    let volume = new_volumes::volume(VolumeKind::Disk, &disk.name, &disk.storage, &origin);
+    let role = format!("disk {place} from {source}");
+    let volume = Volume { bytes, pool: disk.pool.clone(), ..volume };
+    let target = new.add_with(&role, (volume, Keying::new_if(disk.encrypt)), vm).await?;
+    new.fill(target, (&source, disk.bytes), &step).await
+}
 
-    /// Describes a volume whose file has been written, as the volume will appear once it is committed as complete.
-    pub fn as_finished(&self, new: &NewVolumes, path: &str) -> Result<v1::Volume, Status> {
-        let state = self.controller.state();
-        let deleted = || {
-            Status::failed_precondition("the volume was deleted before it was complete; try again")
-        };
-        let (volume, bytes) =
-            state.catalog.volumes.get(path).zip(new.finished.get(path)).ok_or_else(deleted)?;
-        Ok(view(
-            &self.scope,
-            &state,
-            path,
-            &Volume { state: VolumeState::Ready, bytes: *bytes, ..volume.clone() },
-        ))
-    }
+pub async fn rename_disk(
+    controller: &Controller,
+    requester: &Requester,
+    v1::RenameDiskRequest { name, new_name }: v1::RenameDiskRequest,
+) -> Result<v1::Volume, Error> {
+    let path = volume_to_change(controller, &requester.scope, VolumeKind::Disk, &name)?;
+    let change = CatalogChange::RenameDisk { path, name: new_name.clone() };
+    files::change(controller, change).await?;
+    find_volume(controller, &requester.scope, VolumeKind::Disk, &new_name)
+}
 
-    /// Checks a disk that is to be created. Returns the image from which it will be copied, or `None` for an empty
-    /// disk.
-    pub fn check_new_disk(&self, disk: &v1::NewDisk) -> Result<Option<v1::Volume>, Status> {
-        check_size(disk.bytes).map_err(refusal)?;
-        if disk.image.is_empty() {
-            let no_size = || Status::invalid_argument("an empty disk needs a size, such as 20G");
-            return if disk.bytes == 0 { Err(no_size()) } else { Ok(None) };
+/// The path of a volume that the caller may grow, rename or delete.
+pub fn volume_to_change(
+    controller: &Controller,
+    scope: &Scope,
+    kind: VolumeKind,
+    name: &str,
+) -> Result<String, Error> {
+    let v1::Volume { path, pool, .. } = find_volume(controller, scope, kind, name)?;
+    scope.require(Permission::VolumeManage, &pool, "this request")?;
+    let state = controller.state();
+    let is_shared = state.users_of(&path).any(|vm| !scope.allows(&vm.profile.pool));
+    if is_shared {
+        Err(Error::refused(format!(
+            "the disk {name} is also used outside pool {pool}; ask an administrator"
+        )))
+    } else {
+        Ok(path)
+    }
+}
+
+/// Runs `growing`, a future that enlarges a disk's file, and counts the new size against the quota of the disk's
+/// pool.
+///
+/// The size is reserved first. It stays reserved unless the file has certainly not grown.
+pub async fn grow(
+    controller: &Controller,
+    disk: &v1::DiskSize,
+    growing: impl Future<Output = Result<(), Error>>,
+) -> Result<(), Error> {
+    let recorded = || controller.state().volume_at(Path::new(&disk.path)).cloned();
+    if recorded().is_none_or(|volume| volume.pool.is_empty()) {
+        growing.await?;
+        return note_size(controller, disk).await;
+    }
+    // Allow one resize at a time, so that a failed resize cannot undo the quota reservation of another.
+    let _hold = controller
+        .inventory
+        .hold(&disk.path)
+        .ok_or_else(|| Error::refused("another request is working on the disk; wait for that"))?;
+    let reserve = |bytes| {
+        let change = PoolChange::Reserve { path: disk.path.clone(), bytes };
+        commit(controller, Change::Pool(change))
+    };
+    let before = recorded().map_or(0, |volume| volume.peak_bytes);
+    reserve(disk.bytes.max(before)).await?;
+    if let Err(error) = growing.await {
+        if !agents::is_unknown(error.kind()) {
+            reserve(before).await?;
         }
-        let image = self.find_volume(VolumeKind::Image, &disk.image)?;
-        if disk.bytes != 0 && disk.bytes < image.bytes {
-            Err(Status::invalid_argument(format!(
-                "a disk of {} is smaller than the image {}, which has {}; give a larger size, or none",
-                describe(disk.bytes),
-                image.name,
-                describe(image.bytes)
-            )))
+        return Err(error);
+    }
+    note_size(controller, disk).await
+}
+
+/// Grows a disk of a VM that has no VMM.
+pub async fn grow_stopped(
+    controller: &Controller,
+    vm: &Vm,
+    disk: &v1::DiskSize,
+) -> Result<(), Error> {
+    let name = &vm.spec.name;
+    controller.state().check_stopped(vm).map_err(refusal)?;
+    vm.check_not_reverting().map_err(refusal)?;
+    match vm.spec.disks.iter().find(|known| known.path == Path::new(&disk.path)) {
+        Some(known) if !known.read_only => grow_file(controller, disk, Some(&vm.spec)).await,
+        Some(_) => Err(Error::refused(format!("the disk {} is read-only", disk.path))),
+        None => Err(Error::not_found(format!(
+            "VM {name} has no disk {}; `bell vm show {name}` shows its disks",
+            disk.path
+        ))),
+    }
+}
+
+pub async fn grow_file(
+    controller: &Controller,
+    disk: &v1::DiskSize,
+    vm: Option<&Spec>,
+) -> Result<(), Error> {
+    check_size(disk.bytes).map_err(refusal)?;
+    let (worker, file) = worker_for(controller, &disk.path, vm).await?;
+    let thin_copy = {
+        let state = controller.state();
+        let vms = state.vms.values().filter(|it| vm.is_none_or(|spec| spec.name == it.spec.name));
+        vms.flat_map(|vm| state.thin_copies(vm))
+            .find(|it| it.disk == disk.path)
+            .map(|it| it.path)
+            .unwrap_or_default()
+    };
+    let request = within(
+        CALL_TIMEOUT,
+        v1::GrowFileRequest { file: Some(file), bytes: disk.bytes, thin_copy },
+    );
+    let grown = worker.client.clone().grow_file(request).await.map_err(Error::from);
+    grown.map(drop).map_err(|error| {
+        if agents::is_unknown(error.kind()) {
+            outcome_unknown(&format!("grow {}", disk.path), &error)
         } else {
-            Ok(Some(image))
+            worker.failed(&error)
         }
-    }
+    })
+}
 
-    /// Records a disk and writes its file. Returns the path.
-    pub async fn write_disk(
-        &self,
-        new: &mut NewVolumes,
-        (place, disk): (usize, &v1::NewDisk),
-        vm: Option<&Spec>,
-    ) -> Result<String, Status> {
-        let image = self.check_new_disk(disk)?;
-        let bytes = disk.bytes.max(image.as_ref().map_or(0, |image| image.bytes));
-        let (step, origin, source) = match image {
-            Some(image) => (
-                format!("copying image {}", image.name),
-                format!("image {}", image.name),
-                image.path,
-            ),
-            None => (format!("creating disk {}", disk.name), String::new(), String::new()),
-        };
-        let volume = new_volumes::volume(VolumeKind::Disk, &disk.name, &disk.storage, &origin);
-        let role = format!("disk {place} from {source}");
-        let volume = Volume { bytes, pool: disk.pool.clone(), ..volume };
-        let target = new.add_with(&role, (volume, Keying::new_if(disk.encrypt)), vm).await?;
-        new.fill(target, (&source, disk.bytes), &step).await
+/// Records the new size of a disk, if it is a managed one.
+async fn note_size(controller: &Controller, disk: &v1::DiskSize) -> Result<(), Error> {
+    let known = controller.state().volume_at(Path::new(&disk.path)).map(|it| it.bytes);
+    if known.is_some_and(|bytes| bytes != disk.bytes) {
+        let grown = CatalogChange::FinishVolume { path: disk.path.clone(), bytes: disk.bytes };
+        files::change(controller, grown).await?;
     }
+    Ok(())
+}
 
-    pub async fn rename_disk(
-        &self,
-        v1::RenameDiskRequest { name, new_name }: v1::RenameDiskRequest,
-    ) -> Result<v1::Volume, Status> {
-        let path = self.volume_to_change(VolumeKind::Disk, &name)?;
-        let change = CatalogChange::RenameDisk { path, name: new_name.clone() };
-        files::change(&self.controller, change).await?;
-        self.find_volume(VolumeKind::Disk, &new_name)
-    }
+/// Finds a node that can work on the managed or unmanaged disk at `path`. Also returns a reference to the disk's
+/// file.
+pub async fn worker_for(
+    controller: &Controller,
+    path: &str,
+    vm: Option<&Spec>,
+) -> Result<(Worker, v1::FileRef), Error> {
+    let (storage, file) = {
+        let state = controller.state();
+        (state.storage(state.storage_of(Path::new(path))), files::file_ref(&state, path))
+    };
+    Ok((Worker::find(controller, &storage.map_err(refusal)?, vm).await?, file))
+}
 
-    /// The path of a volume that the caller may grow, rename or delete.
-    pub fn volume_to_change(&self, kind: VolumeKind, name: &str) -> Result<String, Status> {
-        let v1::Volume { path, pool, .. } = self.find_volume(kind, name)?;
-        self.scope.require(Permission::VolumeManage, &pool, "this request")?;
-        let state = self.controller.state();
-        let is_shared = state.users_of(&path).any(|vm| !self.scope.allows(&vm.profile.pool));
-        if is_shared {
-            Err(Status::failed_precondition(format!(
-                "the disk {name} is also used outside pool {pool}; ask an administrator"
-            )))
-        } else {
-            Ok(path)
-        }
+pub async fn delete_volume(
+    controller: &Controller,
+    requester: &Requester,
+    request: v1::VolumeRequest,
+) -> Result<v1::Done, Error> {
+    let v1::VolumeRequest { kind, name, path: wanted } = request;
+    let present = {
+        let state = controller.state();
+        let volume = state.catalog.volumes.get(&wanted);
+        volume.filter(|it| requester.scope.sees_volume(&state, it)).map(|it| it.name.clone())
+    };
+    let path = volume_to_change(
+        controller,
+        &requester.scope,
+        kind_of(&kind)?,
+        present.as_ref().unwrap_or(&name),
+    )?;
+    if !wanted.is_empty() && wanted != path {
+        return Err(Error::not_found(format!(
+            "the {kind} {} is gone, and another one has its name now",
+            excerpt(&name)
+        )));
     }
-
-    /// Runs `growing`, a future that enlarges a disk's file, and counts the new size against the quota of the disk's
-    /// pool.
-    ///
-    /// The size is reserved first. It stays reserved unless the file has certainly not grown.
-    pub async fn grow(
-        &self,
-        disk: &v1::DiskSize,
-        growing: impl Future<Output = Result<(), Status>>,
-    ) -> Result<(), Status> {
-        let recorded = || self.controller.state().volume_at(Path::new(&disk.path)).cloned();
-        if recorded().is_none_or(|volume| volume.pool.is_empty()) {
-            growing.await?;
-            return self.note_size(disk).await;
-        }
-        // Allow one resize at a time, so that a failed resize cannot undo the quota reservation of another.
-        let _hold = self.controller.inventory.hold(&disk.path).ok_or_else(|| {
-            Status::failed_precondition("another request is working on the disk; wait for that")
-        })?;
-        let reserve = |bytes| {
-            let change = PoolChange::Reserve { path: disk.path.clone(), bytes };
-            commit(&self.controller, Change::Pool(change))
-        };
-        let before = recorded().map_or(0, |volume| volume.peak_bytes);
-        reserve(disk.bytes.max(before)).await?;
-        if let Err(status) = growing.await {
-            if !agents::is_unknown(status.code()) {
-                reserve(before).await?;
-            }
-            return Err(status);
-        }
-        self.note_size(disk).await
-    }
-
-    /// Grows a disk of a VM that has no VMM.
-    pub async fn grow_stopped(&self, vm: &Vm, disk: &v1::DiskSize) -> Result<(), Status> {
-        let name = &vm.spec.name;
-        self.controller.state().check_stopped(vm).map_err(refusal)?;
-        vm.check_not_reverting().map_err(refusal)?;
-        match vm.spec.disks.iter().find(|known| known.path == Path::new(&disk.path)) {
-            Some(known) if !known.read_only => self.grow_file(disk, Some(&vm.spec)).await,
-            Some(_) => {
-                Err(Status::failed_precondition(format!("the disk {} is read-only", disk.path)))
-            }
-            None => Err(Status::not_found(format!(
-                "VM {name} has no disk {}; `bell vm show {name}` shows its disks",
-                disk.path
-            ))),
-        }
-    }
-
-    pub async fn grow_file(&self, disk: &v1::DiskSize, vm: Option<&Spec>) -> Result<(), Status> {
-        check_size(disk.bytes).map_err(refusal)?;
-        let (worker, file) = self.worker_for(&disk.path, vm).await?;
-        let thin_copy = {
-            let state = self.controller.state();
-            let vms =
-                state.vms.values().filter(|it| vm.is_none_or(|spec| spec.name == it.spec.name));
-            vms.flat_map(|vm| state.thin_copies(vm))
-                .find(|it| it.disk == disk.path)
-                .map(|it| it.path)
-                .unwrap_or_default()
-        };
-        let request = within(
-            CALL_TIMEOUT,
-            v1::GrowFileRequest { file: Some(file), bytes: disk.bytes, thin_copy },
-        );
-        let grown = worker.client.clone().grow_file(request).await;
-        grown.map(drop).map_err(|status| {
-            if agents::is_unknown(status.code()) {
-                outcome_unknown(&format!("grow {}", disk.path), &status)
-            } else {
-                worker.failed(&status)
-            }
-        })
-    }
-
-    /// Records the new size of a disk, if it is a managed one.
-    async fn note_size(&self, disk: &v1::DiskSize) -> Result<(), Status> {
-        let known = self.controller.state().volume_at(Path::new(&disk.path)).map(|it| it.bytes);
-        if known.is_some_and(|bytes| bytes != disk.bytes) {
-            let grown = CatalogChange::FinishVolume { path: disk.path.clone(), bytes: disk.bytes };
-            files::change(&self.controller, grown).await?;
-        }
-        Ok(())
-    }
-
-    /// Finds a node that can work on the managed or unmanaged disk at `path`. Also returns a reference to the disk's
-    /// file.
-    pub async fn worker_for(
-        &self,
-        path: &str,
-        vm: Option<&Spec>,
-    ) -> Result<(Worker, v1::FileRef), Status> {
-        let (storage, file) = {
-            let state = self.controller.state();
-            (state.storage(state.storage_of(Path::new(path))), files::file_ref(&state, path))
-        };
-        Ok((Worker::find(&self.controller, &storage.map_err(refusal)?, vm).await?, file))
-    }
-
-    pub async fn delete_volume(&self, request: v1::VolumeRequest) -> Result<v1::Done, Status> {
-        let v1::VolumeRequest { kind, name, path: wanted } = request;
-        let present = {
-            let state = self.controller.state();
-            let volume = state.catalog.volumes.get(&wanted);
-            volume.filter(|it| self.scope.sees_volume(&state, it)).map(|it| it.name.clone())
-        };
-        let path = self.volume_to_change(kind_of(&kind)?, present.as_ref().unwrap_or(&name))?;
-        if !wanted.is_empty() && wanted != path {
-            return Err(Status::not_found(format!(
-                "the {kind} {} is gone, and another one has its name now",
-                excerpt(&name)
-            )));
-        }
-        files::delete_volume(&self.controller, &path).await?;
-        Ok(v1::Done {})
-    }
+    files::delete_volume(controller, &path).await?;
+    Ok(v1::Done {})
 }
 
 /// Checks that nothing is writing to a VM's disks now. The returned epoch can be checked later, to show that this
 /// stayed true during a copy.
-pub fn at_rest(vm: &Vm) -> Result<CopiedAt, Status> {
+pub fn at_rest(vm: &Vm) -> Result<CopiedAt, Error> {
     vm.check_not_reverting().map_err(refusal)?;
     vm.check_not_restoring("copy the disks of").map_err(refusal)?;
     let is_off = matches!(vm.place, Place::Stopped | Place::Sealed { .. });
     if is_off && vm.task.is_none() && vm.coming_back().is_none() {
         Ok(CopiedAt { vm: vm.id, epoch: vm.epoch })
     } else {
-        Err(Status::failed_precondition(vm.not_stopped_text()))
+        Err(Error::refused(vm.not_stopped_text()))
     }
 }

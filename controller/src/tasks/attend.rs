@@ -7,20 +7,20 @@ use bellwether_core::tasks::work::Operation;
 use bellwether_proto::v1;
 use futures::future::BoxFuture;
 use prost::Message;
-use tonic::Status;
 
 use super::{Begin, Reply, Running, Task};
+use crate::base::error::Error;
 use crate::base::leadership::while_leading;
 
 const RESULT_BYTES_MAX: usize = 64 << 10;
 
-pub(super) type Ended = Result<v1::TaskProgress, Status>;
+pub(super) type Ended = Result<v1::TaskProgress, Error>;
 
 impl Task {
     pub async fn ended(&self) -> Ended {
         let mut ended = self.ended.subscribe();
         let result = ended.wait_for(Option::is_some).await.ok().and_then(|it| it.clone());
-        result.unwrap_or_else(|| Err(Status::internal("the task has no result")))
+        result.unwrap_or_else(|| Err(Error::internal("the task has no result")))
     }
 
     /// Carries out `work` while this controller leads, and records its result. The task is registered as running at
@@ -50,8 +50,8 @@ impl Task {
     pub async fn run_inline<R: Reply>(
         self: &Arc<Self>,
         begin: Begin,
-        work: impl Future<Output = Result<R, Status>> + Send,
-    ) -> Result<R, Status> {
+        work: impl Future<Output = Result<R, Error>> + Send,
+    ) -> Result<R, Error> {
         let ended = self.run(Box::pin(async {
             self.begin(begin).await?;
             work.await.map(R::into_result)
@@ -103,7 +103,7 @@ impl Task {
                 (error.map_or(Ok(()), Err), shortened(message.clone()))
             }
             Err(status) => {
-                let error_code = status.code() as u32;
+                let error_code = status.kind().number();
                 (
                     Err(status.message().to_owned()),
                     v1::TaskProgress { error_code, ..Default::default() },
@@ -122,7 +122,7 @@ impl Drop for Attended {
         let task = &self.0;
         Running::of(&task.controller).remove(task);
         task.controller.forget_progress(task.id());
-        let interrupted = || Err(Status::aborted("the work was interrupted"));
+        let interrupted = || Err(Error::aborted("the work was interrupted"));
         task.ended.send_modify(|ended| _ = ended.get_or_insert_with(interrupted));
     }
 }

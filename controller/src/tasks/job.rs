@@ -8,11 +8,14 @@ use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
 use prost::Message;
 use tokio::sync::watch;
-use tonic::Status;
 
 use super::{Reply, Report, Task};
+use crate::base::controller::Controller;
+use crate::base::error::Error;
 use crate::base::rpc::BoxStream;
-use crate::scope::handler::AdminApi;
+use crate::scope::Requester;
+use crate::scope::censor::censored;
+use crate::tasks::service::with_present_names;
 
 /// One kind of long work, and the function that decodes a request of that kind and carries it out.
 pub struct Job {
@@ -21,21 +24,25 @@ pub struct Job {
 }
 
 type Run = for<'a> fn(
-    &'a AdminApi,
+    &'a Arc<Controller>,
+    &'a Requester,
     &'a [u8],
     &'a Arc<Task>,
-) -> BoxFuture<'a, Result<v1::TaskProgress, Status>>;
+) -> BoxFuture<'a, Result<v1::TaskProgress, Error>>;
 
-/// Builds a [`Job`] from an `async fn(&AdminApi, Request, &Arc<Task>) -> Result<impl Reply, Status>`.
+/// Builds a [`Job`] from an `async fn(&Arc<Controller>, &Requester, Request, &Arc<Task>)` that returns a
+/// `Result<impl Reply, Error>`.
 macro_rules! job {
     ($operation:ident, $run:path) => {
         $crate::tasks::Job {
             operation: bellwether_core::tasks::work::Operation::$operation,
-            run: |api, request, task| {
+            run: |controller, requester, request, task| {
                 Box::pin(async move {
                     let request = prost::Message::decode(request);
-                    let request = request.map_err(|it| tonic::Status::internal(it.to_string()))?;
-                    $run(api, request, task).await.map($crate::tasks::Reply::into_result)
+                    let request = request
+                        .map_err(|it| $crate::base::error::Error::internal(it.to_string()))?;
+                    let reply = $run(controller, requester, request, task).await?;
+                    Ok($crate::tasks::Reply::into_result(reply))
                 })
             },
         }
@@ -114,47 +121,60 @@ impl LongRequest for v1::CreateBackupRequest {
     }
 }
 
-impl AdminApi {
-    pub async fn run_task<R: Reply>(
-        &self,
-        job: &'static Job,
-        request: &impl LongRequest,
-    ) -> Result<BoxStream<R>, Status> {
-        let messages = self.follow_job(job, request.encode_to_vec(), request.mode()).await?;
-        Ok(Box::pin(messages.map_ok(R::from_message)))
-    }
+pub async fn run_task<R: Reply>(
+    controller: &Arc<Controller>,
+    requester: &Requester,
+    job: &'static Job,
+    request: &impl LongRequest,
+) -> Result<BoxStream<R>, Error> {
+    let messages =
+        follow_job(controller, requester, job, request.encode_to_vec(), request.mode()).await?;
+    Ok(Box::pin(messages.map_ok(R::from_message)))
+}
 
-    /// Spawns a job as its own Tokio task, so that a client that reads its progress slowly cannot block the job.
-    pub fn spawn_job(&self, job: &'static Job, request: Vec<u8>, task: &Arc<Task>) {
-        let (api, own) = (self.clone(), Arc::clone(task));
-        // The spawned task ends when the leadership ends, at the latest.
-        tokio::spawn(task.run(Box::pin(async move { (job.run)(&api, &request, &own).await })));
-    }
+/// Spawns a job as its own Tokio task, so that a client that reads its progress slowly cannot block the job.
+pub fn spawn_job(
+    controller: &Arc<Controller>,
+    requester: &Requester,
+    job: &'static Job,
+    request: Vec<u8>,
+    task: &Arc<Task>,
+) {
+    let own = Arc::clone(task);
+    let controller = Arc::clone(controller);
+    let requester = requester.clone();
+    // The spawned task ends when the leadership ends, at the latest.
+    tokio::spawn(
+        task.run(Box::pin(async move { (job.run)(&controller, &requester, &request, &own).await })),
+    );
+}
 
-    async fn follow_job(
-        &self,
-        job: &'static Job,
-        request: Vec<u8>,
-        mode: Mode,
-    ) -> Result<BoxStream<v1::TaskProgress>, Status> {
-        let task = Task::new(self, job.operation, mode != Mode::Bound);
-        let mut client = Client { reports: task.progress.watch(), task, mode };
-        self.spawn_job(job, request, &client.task);
-        // Wait for the first message, so that a request that is refused at once gets an error instead of a stream.
-        let (first, is_last) = client.next().await?;
-        let rest = stream::try_unfold((client, is_last), |(mut client, is_over)| async move {
-            if is_over {
-                return Ok(None);
-            }
-            let (message, is_last) = client.next().await?;
-            Ok(Some((message, (client, is_last))))
-        });
-        let api = self.clone();
-        let finish = move |next: Result<v1::TaskProgress, Status>| {
-            next.map(|it| api.with_present_names(it)).map_err(|status| api.censor(status))
-        };
-        Ok(Box::pin(stream::iter([Ok(first)]).chain(rest.map(finish))))
-    }
+async fn follow_job(
+    controller: &Arc<Controller>,
+    requester: &Requester,
+    job: &'static Job,
+    request: Vec<u8>,
+    mode: Mode,
+) -> Result<BoxStream<v1::TaskProgress>, Error> {
+    let task = Task::new(controller, requester, job.operation, mode != Mode::Bound);
+    let mut client = Client { reports: task.progress.watch(), task, mode };
+    spawn_job(controller, requester, job, request, &client.task);
+    // Wait for the first message, so that a request that is refused at once gets an error instead of a stream.
+    let (first, is_last) = client.next().await?;
+    let rest = stream::try_unfold((client, is_last), |(mut client, is_over)| async move {
+        if is_over {
+            return Ok(None);
+        }
+        let (message, is_last) = client.next().await?;
+        Ok(Some((message, (client, is_last))))
+    });
+    let controller = Arc::clone(controller);
+    let scope = requester.scope.clone();
+    let finish = move |next: Result<v1::TaskProgress, Error>| {
+        next.map(|it| with_present_names(&controller, &scope, it))
+            .map_err(|error| censored(&controller, &scope, error))
+    };
+    Ok(Box::pin(stream::iter([Ok(first)]).chain(rest.map(finish))))
 }
 
 /// The client whose request began a task. This value exists as long as the client is connected.
@@ -166,7 +186,7 @@ struct Client {
 
 impl Client {
     /// The next message, and whether it is the last.
-    async fn next(&mut self) -> Result<(v1::TaskProgress, bool), Status> {
+    async fn next(&mut self) -> Result<(v1::TaskProgress, bool), Error> {
         tokio::select! {
             biased;
             _ = self.reports.changed() => {}

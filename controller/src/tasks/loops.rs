@@ -2,15 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
-use std::sync::Mutex;
 use std::time::Duration;
 
 use bellwether_types::backoff::Backoff;
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
-
-use crate::base::lock;
 
 const RESTART_DELAY_MAX: Duration = Duration::from_secs(30);
 const RESTART: Backoff = Backoff::new(Duration::from_millis(100), RESTART_DELAY_MAX);
@@ -28,7 +26,7 @@ pub struct LoopHealth {
 
 impl Loops {
     pub fn health(&self) -> Vec<(&'static str, LoopHealth)> {
-        lock(&self.0).iter().map(|(name, health)| (*name, *health)).collect()
+        self.0.lock().iter().map(|(name, health)| (*name, *health)).collect()
     }
 
     /// Runs a loop, and restarts it whenever it ends. This stops if `is_needed` returns false when the loop ends, or
@@ -40,7 +38,7 @@ impl Loops {
         is_needed: impl Fn() -> bool,
     ) {
         let note = |is_running, failures| {
-            lock(&self.0).insert(name, LoopHealth { is_running, failures });
+            self.0.lock().insert(name, LoopHealth { is_running, failures });
         };
         let (mut backoff, mut failures) = (RESTART, 0);
         loop {

@@ -1,7 +1,7 @@
 //! Long work that the leader carries out itself, and the RPCs for all tasks (ADR 0055).
 //!
 //! ```text
-//!   request --> AdminApi::run_task --> Job::run --> Task::begin --> steps --> result
+//!   request --> run_task --> Job::run --> Task::begin --> steps --> result
 //!                                         ^
 //!   next leader --> supervisor -----------/   with the stored request; `Task::recall` says what is done
 //! ```
@@ -11,8 +11,8 @@
 //! [`bellwether_controller_steps::work`], which the simulator runs too.
 
 mod attend;
-mod cancel;
-mod job;
+pub mod cancel;
+pub mod job;
 mod loops;
 mod progress;
 mod running;

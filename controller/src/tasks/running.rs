@@ -8,11 +8,11 @@ use bellwether_core::tasks::work::{Operation, Target};
 use bellwether_failpoint as failpoint;
 use bellwether_proto::v1;
 use bellwether_types::TaskId;
-use tonic::Status;
 
 use super::Task;
 use crate::base::commit::Leading;
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 
 #[derive(Default)]
 pub struct Running(work::Running<Task>);
@@ -36,7 +36,7 @@ impl Running {
         controller: &Arc<Controller>,
         operation: Operation,
         target: Target,
-    ) -> Result<Reservation, Status> {
+    ) -> Result<Reservation, Error> {
         let reservation =
             Self::of(controller).0.reserve(&Leading::of(controller), operation, target)?;
         failpoint::hold("request.reserved").await;
@@ -47,7 +47,7 @@ impl Running {
     pub async fn reserve_name(
         controller: &Arc<Controller>,
         name: &str,
-    ) -> Result<Reservation, Status> {
+    ) -> Result<Reservation, Error> {
         Self::reserve(controller, Operation::Create, Target::NewVm(name.into())).await
     }
 

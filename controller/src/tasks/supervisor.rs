@@ -13,8 +13,8 @@ use tokio::time::timeout;
 use super::{Job, Running, Task};
 use crate::base::commit::Leading;
 use crate::base::controller::Controller;
-use crate::scope::Scope;
-use crate::scope::handler::AdminApi;
+use crate::scope::{Requester, Scope};
+use crate::tasks::job::spawn_job;
 
 const NODES_WAIT_MAX: Duration = Duration::from_secs(15);
 
@@ -47,8 +47,8 @@ fn resume(controller: &Arc<Controller>, jobs: &[&'static Job], task: &ClusterTas
     let (request, job) =
         (work.request.clone()?, jobs.iter().find(|it| it.operation == work.operation)?);
     let scope = Scope::with_rights(request.rights, Permission::from_name(&work.permission)?);
-    let api = AdminApi { scope, by: task.by.clone(), ..AdminApi::new(Arc::clone(controller)) };
+    let requester = Requester { scope, by: task.by.clone(), is_automatic: false };
     tracing::info!(task = task.id.0, operation = work.operation.as_str(), "resuming a task");
-    api.spawn_job(job, request.message, &Task::resumed(&api, task, work));
+    spawn_job(controller, &requester, job, request.message, &Task::resumed(controller, task, work));
     Some(())
 }

@@ -15,16 +15,16 @@ use bellwether_types::VmId;
 use prost::Message;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
-use tonic::{Code, Status};
 use uuid::Uuid;
 
 use super::attend::Ended;
 use super::{Begin, Progress, Reply, Running};
 use crate::base::commit::Leading;
 use crate::base::controller::Controller;
+use crate::base::error::{Error, ErrorKind};
 use crate::base::files::can_resume;
 use crate::base::parts::Parts;
-use crate::scope::handler::AdminApi;
+use crate::scope::Requester;
 
 /// How long a write is retried while its file is locked. A file that a node was writing for the previous leader stays
 /// locked until the node notices that this leader is gone.
@@ -82,31 +82,43 @@ impl Step {
 }
 
 impl Task {
-    /// Creates a task on behalf of the caller of `api`. The cluster does not know of the task until it runs.
-    pub fn new(api: &AdminApi, operation: Operation, keeps_running: bool) -> Arc<Self> {
+    /// Creates a task on behalf of `requester`. The cluster does not know of the task until it runs.
+    pub fn new(
+        controller: &Arc<Controller>,
+        requester: &Requester,
+        operation: Operation,
+        keeps_running: bool,
+    ) -> Arc<Self> {
         let work = Work {
             key: Uuid::now_v7().to_string(),
-            permission: api.scope.permission().name().into(),
+            permission: requester.scope.permission().name().into(),
             operation,
-            is_automatic: api.is_automatic,
+            is_automatic: requester.is_automatic,
             request: Some(StoredRequest {
                 message: Vec::new(),
-                rights: api.scope.rights().clone(),
+                rights: requester.scope.rights().clone(),
             }),
             ..Work::default()
         };
-        Self::with(api, Run::new(Leading::of(&api.controller), api.by.clone(), work, keeps_running))
+        Self::with(
+            controller,
+            Run::new(Leading::of(controller), requester.by.clone(), work, keeps_running),
+        )
     }
 
-    pub(super) fn resumed(api: &AdminApi, task: &ClusterTask, work: &Work) -> Arc<Self> {
-        let resumed = Self::with(api, Run::resumed(Leading::of(&api.controller), task, work));
+    pub(super) fn resumed(
+        controller: &Arc<Controller>,
+        task: &ClusterTask,
+        work: &Work,
+    ) -> Arc<Self> {
+        let resumed = Self::with(controller, Run::resumed(Leading::of(controller), task, work));
         resumed.progress.update(|it| it.task = Some(task.id.0));
         resumed
     }
 
-    fn with(api: &AdminApi, run: Run<Leading>) -> Arc<Self> {
+    fn with(controller: &Arc<Controller>, run: Run<Leading>) -> Arc<Self> {
         Arc::new(Self {
-            controller: Arc::clone(&api.controller),
+            controller: Arc::clone(controller),
             progress: Progress::default(),
             parts: Parts::default(),
             key: run.read(|work| work.key.parse().unwrap_or_default()),
@@ -116,12 +128,12 @@ impl Task {
     }
 
     /// Registers the work as a task, unless it conflicts with other work. Does nothing for resumed work.
-    pub async fn begin(&self, begin: Begin) -> Result<(), Status> {
+    pub async fn begin(&self, begin: Begin) -> Result<(), Error> {
         self.begin_with_step(begin, String::new()).await
     }
 
     /// Registers the task like `begin`, and sets the step name that its first progress report shows.
-    pub async fn begin_with_step(&self, begin: Begin, step: String) -> Result<(), Status> {
+    pub async fn begin_with_step(&self, begin: Begin, step: String) -> Result<(), Error> {
         if self.is_resumed {
             return Ok(());
         }
@@ -164,7 +176,7 @@ impl Task {
 
     /// Records `value` under this name and returns it. If a value is already recorded, that one is returned instead. If
     /// the task has not begun yet, the value is committed later, together with the task's start.
-    pub async fn once<T: Message + Default>(&self, name: &str, value: T) -> Result<T, Status> {
+    pub async fn once<T: Message + Default>(&self, name: &str, value: T) -> Result<T, Error> {
         match self.recall(name) {
             Some(first) => Ok(first),
             None => self.take(Step::new(name, &value).0, None).await.map(|_| value),
@@ -172,7 +184,7 @@ impl Task {
     }
 
     /// Atomically commits a change and records the step as done.
-    pub async fn commit(&self, step: Step, change: Change) -> Result<Outcome, Status> {
+    pub async fn commit(&self, step: Step, change: Change) -> Result<Outcome, Error> {
         self.take(step.0, Some(change)).await
     }
 
@@ -181,12 +193,12 @@ impl Task {
         &self,
         step: Step,
         change: Change,
-    ) -> Result<Outcome, StepError<Status>> {
+    ) -> Result<Outcome, StepError<Error>> {
         self.try_take(step.0, Some(change)).await
     }
 
     /// Records the step as done, without committing any other change.
-    pub async fn note(&self, step: Step) -> Result<(), Status> {
+    pub async fn note(&self, step: Step) -> Result<(), Error> {
         self.take(step.0, None).await.map(drop)
     }
 
@@ -197,7 +209,7 @@ impl Task {
 
     /// Decides whether the next file is written so that a later attempt can continue it. A write that is not can leave an
     /// earlier attempt's offset behind, so after it this task trusts no offset again.
-    pub async fn writes_resumably(&self) -> Result<bool, Status> {
+    pub async fn writes_resumably(&self) -> Result<bool, Error> {
         let is_resumable = self.keeps_running() && self.trusts_offsets();
         if !is_resumable && self.is_resumed {
             self.once(STALE_OFFSETS, ()).await?;
@@ -207,16 +219,16 @@ impl Task {
 
     /// Runs `write`, and retries it while the node refuses because a call from the previous leader may still have the
     /// file locked.
-    pub async fn despite_last_leader<T, F>(&self, write: impl Fn() -> F) -> Result<T, Status>
+    pub async fn despite_last_leader<T, F>(&self, write: impl Fn() -> F) -> Result<T, Error>
     where
-        F: Future<Output = Result<T, Status>>,
+        F: Future<Output = Result<T, Error>>,
     {
         let deadline = Instant::now() + LAST_WRITER_WAIT_MAX;
         loop {
             match write().await {
-                Err(status)
+                Err(error)
                     if self.is_resumed
-                        && status.code() == Code::FailedPrecondition
+                        && error.kind() == ErrorKind::Refused
                         && Instant::now() < deadline
                         && !self.has_given_up() =>
                 {

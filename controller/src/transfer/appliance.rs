@@ -14,16 +14,21 @@ use bellwether_types::spec::NAME_LEN_MAX;
 use bellwether_types::text::{excerpt, shorten};
 use bellwether_types::vm::{DiskBus, Firmware, Hardware, MachineType, NicModel};
 use bellwether_types::{DISKS_MAX, NICS_MAX, VmId};
-use tonic::Status;
 
 use super::import::Import;
 use super::movers::{self, stored_bytes};
 use crate::backup::mover::Job;
 use crate::base::commit::refusal;
-use crate::scope::handler::AdminApi;
+use crate::base::controller::Controller;
+use crate::base::error::Error;
+use crate::scope::{Requester, Scope};
 use crate::storage::new_volumes::NewVolumes;
 use crate::tasks::{Running, Step};
-use crate::vms::provision::{Extras, make_room, new_id};
+use crate::transfer::movers::require_conversions;
+use crate::vms::provision::{
+    Extras, commit_provision, draft_vm, free_disk_name, make_room, new_id, plan_extras,
+    write_extras,
+};
 use crate::vms::start::created;
 
 const DEFAULT_NETWORK: &str = "default";
@@ -40,135 +45,136 @@ struct Plan {
     warnings: Vec<String>,
 }
 
-impl AdminApi {
-    pub async fn plan_import(
-        &self,
-        request: v1::PlanImportRequest,
-    ) -> Result<v1::ImportPlan, Status> {
-        let v1::PlanImportRequest { appliance, name, mut storage, vm } = request;
-        let mut options = vm.unwrap_or_default();
-        self.require_conversions()?;
-        self.check_appliance_options(&name, &mut storage, &mut options)?;
-        let Some(appliance) = appliance else { return Ok(v1::ImportPlan::default()) };
-        let Plan { vm, notes, warnings, .. } =
-            self.plan_appliance(new_id(), &appliance, &name, &options)?;
-        let spec = v1::VmSpec { disks: Vec::new(), ..(&vm.spec).into() };
-        Ok(v1::ImportPlan { spec: Some(spec), notes, warnings })
-    }
+pub async fn plan_import(
+    controller: &Controller,
+    requester: &Requester,
+    request: v1::PlanImportRequest,
+) -> Result<v1::ImportPlan, Error> {
+    let v1::PlanImportRequest { appliance, name, mut storage, vm } = request;
+    let mut options = vm.unwrap_or_default();
+    require_conversions(controller)?;
+    check_appliance_options(controller, &requester.scope, &name, &mut storage, &mut options)?;
+    let Some(appliance) = appliance else { return Ok(v1::ImportPlan::default()) };
+    let Plan { vm, notes, warnings, .. } =
+        plan_appliance(controller, &requester.scope, new_id(), &appliance, &name, &options)?;
+    let spec = v1::VmSpec { disks: Vec::new(), ..(&vm.spec).into() };
+    Ok(v1::ImportPlan { spec: Some(spec), notes, warnings })
+}
 
-    /// Does the checks of an import that do not need the appliance itself: those of the permissions, the name and the
-    /// options. Also chooses the pool and the storage.
-    pub(super) fn check_appliance_options(
-        &self,
-        name: &str,
-        storage: &mut String,
-        options: &mut v1::ApplianceOptions,
-    ) -> Result<(), Status> {
-        {
-            let state = self.controller.state();
-            options.pool = self.scope.pool_for_new(&state, &options.pool)?;
-            let pool = options.pool.clone();
-            let mut disk = v1::NewDisk { storage: storage.clone(), pool, ..Default::default() };
-            self.scope.place_disk(&state, &mut disk)?;
-            state.storage(&disk.storage).map_err(refusal)?;
-            *storage = disk.storage;
-        }
-        self.scope.require(Permission::VmCreate, &options.pool, "importing a VM")?;
-        self.scope.check_start(options.start, &options.pool)?;
-        // Plan a VM from a minimal dummy appliance, so that errors in the name and the options are found before the
-        // real one is read.
-        let name = if name.is_empty() { new_id().to_string() } else { name.to_owned() };
-        let smallest =
-            v1::Appliance { vcpus: 1, memory_mib: 64, disk_count: 1, ..Default::default() };
-        self.plan_appliance(new_id(), &smallest, &name, options).map(drop)
+/// Does the checks of an import that do not need the appliance itself: those of the permissions, the name and the
+/// options. Also chooses the pool and the storage.
+pub(super) fn check_appliance_options(
+    controller: &Controller,
+    scope: &Scope,
+    name: &str,
+    storage: &mut String,
+    options: &mut v1::ApplianceOptions,
+) -> Result<(), Error> {
+    {
+        let state = controller.state();
+        options.pool = scope.pool_for_new(&state, &options.pool)?;
+        let pool = options.pool.clone();
+        let mut disk = v1::NewDisk { storage: storage.clone(), pool, ..Default::default() };
+        scope.place_disk(&state, &mut disk)?;
+        state.storage(&disk.storage).map_err(refusal)?;
+        *storage = disk.storage;
     }
+    scope.require(Permission::VmCreate, &options.pool, "importing a VM")?;
+    scope.check_start(options.start, &options.pool)?;
+    // Plan a VM from a minimal dummy appliance, so that errors in the name and the options are found before the
+    // real one is read.
+    let name = if name.is_empty() { new_id().to_string() } else { name.to_owned() };
+    let smallest = v1::Appliance { vcpus: 1, memory_mib: 64, disk_count: 1, ..Default::default() };
+    plan_appliance(controller, scope, new_id(), &smallest, &name, options).map(drop)
+}
 
-    fn plan_appliance(
-        &self,
-        id: VmId,
-        appliance: &v1::Appliance,
-        name: &str,
-        options: &v1::ApplianceOptions,
-    ) -> Result<Plan, Status> {
-        let (disk_count, machine) = (appliance.disk_count as usize, Machine::from(appliance));
-        if disk_count > DISKS_MAX || machine.networks.len() > NICS_MAX {
-            let text = format!("a VM has at most {DISKS_MAX} disks and {NICS_MAX} NICs");
-            return Err(Status::invalid_argument(text));
-        }
-        let (mut notes, mut warnings) = (bounded(&appliance.notes), bounded(&appliance.warnings));
-        let (mut devices, network) = {
-            let state = self.controller.state();
-            (choose(&state, &machine.devices, options)?, find_network(&state, &options.network)?)
-        };
-        let has_cd = appliance.has_cd && options.machine != MachineType::Virt1.as_str();
-        if has_cd {
-            devices.hardware.machine = MachineType::Pc1;
-        }
-        let losses = [
-            (
-                appliance.has_cd && !has_cd,
-                "The ISO is left out: the machine type virt-1 has no CD drive",
-            ),
-            (
-                devices.hardware.tpm,
-                "An OVA holds no TPM state, so the TPM starts empty: a guest that has sealed its disk key needs its \
-                 recovery key",
-            ),
-            (
-                network.is_none() && !machine.networks.is_empty(),
-                "There is no network `default`, so the VM gets no NICs; add them with `bell vm nic add`",
-            ),
-        ];
-        warnings.extend(losses.into_iter().filter(|it| it.0).map(|it| it.1.to_owned()));
-        notes.push(describe(&devices));
-        // Without a new seed, the guest would keep its network configuration for the MAC addresses of the exported VM.
-        let cloud_init = machine.cloud_init.then(v1::CloudInit::default);
-        notes.extend(machine.cloud_init.then(|| {
-            "the guest uses cloud-init, and gets a new host name, new SSH host keys and DHCP".into()
-        }));
-        let buses = std::iter::repeat_n(devices.disk_bus, disk_count)
-            .chain(has_cd.then_some(DiskBus::Cdrom));
-        let disk = |bus: DiskBus| v1::Disk {
-            bus: bus.to_string(),
-            read_only: bus == DiskBus::Cdrom,
-            ..Default::default()
-        };
-        let model = devices.nic_model.to_string();
-        let nic = network.map(|network| v1::Nic { network, model, ..Default::default() });
-        let spec = v1::VmSpec {
-            name: if name.is_empty() { vm_name(&machine.name) } else { name.to_owned() },
-            vcpus: options.vcpus.unwrap_or(machine.vcpus),
-            memory_mib: options.memory_mib.unwrap_or(machine.memory_mib),
-            disks: buses.map(disk).collect(),
-            nics: machine.networks.iter().filter_map(|_| nic.clone()).collect(),
-            hardware: Some((&devices.hardware).into()),
-            ..Default::default()
-        };
-        let (vm, extras) = self.check_vm(id, spec, &options.pool, cloud_init)?;
-        Ok(Plan { vm, extras, has_cd, notes, warnings })
+fn plan_appliance(
+    controller: &Controller,
+    scope: &Scope,
+    id: VmId,
+    appliance: &v1::Appliance,
+    name: &str,
+    options: &v1::ApplianceOptions,
+) -> Result<Plan, Error> {
+    let (disk_count, machine) = (appliance.disk_count as usize, Machine::from(appliance));
+    if disk_count > DISKS_MAX || machine.networks.len() > NICS_MAX {
+        let text = format!("a VM has at most {DISKS_MAX} disks and {NICS_MAX} NICs");
+        return Err(Error::invalid(text));
     }
+    let (mut notes, mut warnings) = (bounded(&appliance.notes), bounded(&appliance.warnings));
+    let (mut devices, network) = {
+        let state = controller.state();
+        (choose(&state, &machine.devices, options)?, find_network(&state, &options.network)?)
+    };
+    let has_cd = appliance.has_cd && options.machine != MachineType::Virt1.as_str();
+    if has_cd {
+        devices.hardware.machine = MachineType::Pc1;
+    }
+    let losses = [
+        (
+            appliance.has_cd && !has_cd,
+            "The ISO is left out: the machine type virt-1 has no CD drive",
+        ),
+        (
+            devices.hardware.tpm,
+            "An OVA holds no TPM state, so the TPM starts empty: a guest that has sealed its disk key needs its \
+             recovery key",
+        ),
+        (
+            network.is_none() && !machine.networks.is_empty(),
+            "There is no network `default`, so the VM gets no NICs; add them with `bell vm nic add`",
+        ),
+    ];
+    warnings.extend(losses.into_iter().filter(|it| it.0).map(|it| it.1.to_owned()));
+    notes.push(describe(&devices));
+    // Without a new seed, the guest would keep its network configuration for the MAC addresses of the exported VM.
+    let cloud_init = machine.cloud_init.then(v1::CloudInit::default);
+    notes.extend(machine.cloud_init.then(|| {
+        "the guest uses cloud-init, and gets a new host name, new SSH host keys and DHCP".into()
+    }));
+    let buses =
+        std::iter::repeat_n(devices.disk_bus, disk_count).chain(has_cd.then_some(DiskBus::Cdrom));
+    let disk = |bus: DiskBus| v1::Disk {
+        bus: bus.to_string(),
+        read_only: bus == DiskBus::Cdrom,
+        ..Default::default()
+    };
+    let model = devices.nic_model.to_string();
+    let nic = network.map(|network| v1::Nic { network, model, ..Default::default() });
+    let spec = v1::VmSpec {
+        name: if name.is_empty() { vm_name(&machine.name) } else { name.to_owned() },
+        vcpus: options.vcpus.unwrap_or(machine.vcpus),
+        memory_mib: options.memory_mib.unwrap_or(machine.memory_mib),
+        disks: buses.map(disk).collect(),
+        nics: machine.networks.iter().filter_map(|_| nic.clone()).collect(),
+        hardware: Some((&devices.hardware).into()),
+        ..Default::default()
+    };
+    let (vm, extras) = check_vm(controller, scope, id, spec, &options.pool, cloud_init)?;
+    Ok(Plan { vm, extras, has_cd, notes, warnings })
+}
 
-    fn check_vm(
-        &self,
-        id: VmId,
-        spec: v1::VmSpec,
-        pool: &str,
-        cloud_init: Option<v1::CloudInit>,
-    ) -> Result<(Vm, Extras), Status> {
-        let count = spec.disks.len();
-        let mut request =
-            v1::CreateVmRequest { spec: Some(spec), pool: pool.into(), ..Default::default() };
-        let places = make_room(&mut request, count)?;
-        let mut vm = self.draft(id, request, &places)?;
-        let extras = self.plan_extras(&mut vm, cloud_init)?;
-        self.controller.state().check_new_vm(&vm).map_err(|mut rejection| {
-            if rejection.kind == RejectionKind::Invalid {
-                rejection.text += "; options such as --memory and --vcpus override the OVA";
-            }
-            refusal(rejection)
-        })?;
-        Ok((vm, extras))
-    }
+fn check_vm(
+    controller: &Controller,
+    scope: &Scope,
+    id: VmId,
+    spec: v1::VmSpec,
+    pool: &str,
+    cloud_init: Option<v1::CloudInit>,
+) -> Result<(Vm, Extras), Error> {
+    let count = spec.disks.len();
+    let mut request =
+        v1::CreateVmRequest { spec: Some(spec), pool: pool.into(), ..Default::default() };
+    let places = make_room(&mut request, count)?;
+    let mut vm = draft_vm(controller, scope, id, request, &places)?;
+    let extras = plan_extras(controller, &mut vm, cloud_init)?;
+    controller.state().check_new_vm(&vm).map_err(|mut rejection| {
+        if rejection.kind == RejectionKind::Invalid {
+            rejection.text += "; options such as --memory and --vcpus override the OVA";
+        }
+        refusal(rejection)
+    })?;
+    Ok((vm, extras))
 }
 
 impl Import<'_> {
@@ -177,11 +183,18 @@ impl Import<'_> {
         &self,
         new: &mut NewVolumes,
         job: v1::ImportJob,
-    ) -> Result<v1::WorkProgress, Status> {
-        let (api, task, options) =
-            (self.api, self.task, self.request.vm.clone().unwrap_or_default());
+    ) -> Result<v1::WorkProgress, Error> {
+        let (task, options) = (self.task, self.request.vm.clone().unwrap_or_default());
+        let controller = &task.controller;
         let plan = |appliance: v1::Appliance| {
-            api.plan_appliance(task.new_vm_id(0), &appliance, &self.request.name, &options)
+            plan_appliance(
+                controller,
+                &self.requester.scope,
+                task.new_vm_id(0),
+                &appliance,
+                &self.request.name,
+                &options,
+            )
         };
         let job = v1::ImportJob {
             is_appliance: true,
@@ -193,19 +206,18 @@ impl Import<'_> {
         let first = plan(described)?;
         let name = &first.vm.spec.name;
         if self.request.name.is_empty() && task.recall::<()>("name").is_none() {
-            let _name = Running::reserve_name(&api.controller, name).await?;
+            let _name = Running::reserve_name(controller, name).await?;
             task.note(Step::new("name", &()).using(work::Target::NewVm(name.clone()))).await?;
         }
         let mut targets = Vec::new();
         for index in 0..disk_count {
-            let volume = self.volume(VolumeKind::Disk, &api.free_disk_name(name));
+            let volume = self.volume(VolumeKind::Disk, &free_disk_name(controller, name));
             let volume = Volume { pool: options.pool.clone(), ..volume };
             targets.push(new.add(&format!("disk {index}"), volume, None).await?);
         }
         let mut cd = None;
         if first.has_cd {
-            let volume =
-                self.volume(VolumeKind::Image, &free_cd_name(&api.controller.state(), name));
+            let volume = self.volume(VolumeKind::Image, &free_cd_name(&controller.state(), name));
             cd = Some(new.add("the CD", volume, None).await?);
         }
         let convert = || async {
@@ -229,16 +241,18 @@ impl Import<'_> {
             self.finish(new, target).await?;
             disk.path = target.file.path.clone().into();
         }
-        api.write_extras(new, &mut vm, extras).await?;
+        write_extras(controller, new, &mut vm, extras).await?;
         let done =
             v1::WorkProgress { vm_id: vm.id.to_string(), notes: warnings, ..Default::default() };
-        api.commit_provision(vm, new, None, created(&done, options.start)).await.map(|()| done)
+        commit_provision(controller, vm, new, None, created(&done, options.start))
+            .await
+            .map(|()| done)
     }
 
-    async fn read(&self, job: v1::ImportJob) -> Result<v1::Appliance, Status> {
+    async fn read(&self, job: v1::ImportJob) -> Result<v1::Appliance, Error> {
         let described =
             movers::run(self.task, (&[&self.request.storage], None), Job::Import(job)).await?;
-        described.ok_or_else(|| Status::internal("the data mover has described no appliance"))
+        described.ok_or_else(|| Error::internal("the data mover has described no appliance"))
     }
 }
 
@@ -248,10 +262,10 @@ fn bounded(sentences: &[String]) -> Vec<String> {
 
 /// Returns the named network, and fails if it does not exist. For an empty name, returns the network `default` if that
 /// exists.
-fn find_network(state: &State, name: &str) -> Result<Option<String>, Status> {
+fn find_network(state: &State, name: &str) -> Result<Option<String>, Error> {
     let wanted = if name.is_empty() { DEFAULT_NETWORK } else { name };
     match state.catalog.networks.contains_key(wanted) {
-        false if !name.is_empty() => Err(Status::not_found(format!(
+        false if !name.is_empty() => Err(Error::not_found(format!(
             "there is no network `{}`; see `bell network list`",
             excerpt(name)
         ))),
@@ -275,7 +289,7 @@ fn choose(
     state: &State,
     suggested: &Devices,
     options: &v1::ApplianceOptions,
-) -> Result<Devices, Status> {
+) -> Result<Devices, Error> {
     let has = |name: &str| state.nodes.values().any(|node| node.capabilities.contains(name));
     choose_within(suggested, options, has)
 }
@@ -285,7 +299,7 @@ fn choose_within(
     suggested: &Devices,
     options: &v1::ApplianceOptions,
     has: impl Fn(&str) -> bool,
-) -> Result<Devices, Status> {
+) -> Result<Devices, Error> {
     let is_plain = options.machine == MachineType::Virt1.as_str();
     let base = if is_plain { Devices::default() } else { suggested.clone() };
     let (old, or) =
@@ -305,7 +319,7 @@ fn choose_within(
         hyperv: options.hyperv.unwrap_or(old.hyperv && has(HYPERV)),
         boot_order: options.boot_order.clone().map_or(old.boot_order, |it| it.devices),
     })?;
-    let invalid = Status::invalid_argument;
+    let invalid = Error::invalid;
     if hardware.firmware == Firmware::Uefi && !has(UEFI) {
         return Err(invalid(
             "the VM needs UEFI; install the package ovmf on the nodes, or give --firmware bios",

@@ -14,21 +14,26 @@ use bellwether_proto::v1;
 use bellwether_types::Epoch;
 use bellwether_types::vm::DiskBus;
 use prost::Message;
-use tonic::Status;
 
 use super::movers::{self, stored_bytes};
 use crate::backup::mover;
 use crate::base::clock;
 use crate::base::commit::refusal;
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 use crate::base::rpc::BoxStream;
 use crate::base::{agents, files};
-use crate::scope::handler::AdminApi;
+use crate::scope::lookup::find_vm;
+use crate::scope::{Requester, Scope};
 use crate::storage::new_volumes::{self, NewVolumes};
-use crate::storage::volumes::{EXPORT_KEPT_MS, at_rest};
+use crate::storage::volumes::{EXPORT_KEPT_MS, as_finished, at_rest};
+use crate::tasks::job::run_task;
 use crate::tasks::{Begin, Job, Step, Task, job};
+use crate::transfer::download::check_may_read;
+use crate::transfer::movers::require_conversions;
+use crate::vms::profile::describe_vm;
 
-pub const EXPORT: Job = job!(Export, AdminApi::write_ova);
+pub const EXPORT: Job = job!(Export, write_ova);
 
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(600);
 /// For how long a new leader keeps an export that is old by its date.
@@ -36,124 +41,122 @@ const EXPIRY_GRACE_MS: u64 = 3_600_000;
 /// Exports count against no quota, so the users of a pool can keep only this many.
 const PER_POOL_MAX: usize = 8;
 
-impl AdminApi {
-    pub async fn export_vm(
-        &self,
-        request: v1::ExportRequest,
-    ) -> Result<BoxStream<v1::WorkProgress>, Status> {
-        self.run_task(&EXPORT, &request).await
-    }
+pub async fn export_vm(
+    controller: &Arc<Controller>,
+    requester: &Requester,
+    request: v1::ExportRequest,
+) -> Result<BoxStream<v1::WorkProgress>, Error> {
+    run_task(controller, requester, &EXPORT, &request).await
+}
 
-    async fn write_ova(
-        &self,
-        mut request: v1::ExportRequest,
-        task: &Arc<Task>,
-    ) -> Result<v1::WorkProgress, Status> {
-        self.require_conversions()?;
-        let vm = self.find_vm(&request.vm)?;
-        request.vm = vm.id.to_string();
-        if vm.has_encrypted_disk() {
-            return Err(Status::failed_precondition(format!(
-                "VM {0} is encrypted, and an OVA would put its plaintext on a storage; download its disks in the console, or use \
-                 `bell backup export`",
-                vm.spec.name
-            )));
+async fn write_ova(
+    controller: &Controller,
+    requester: &Requester,
+    mut request: v1::ExportRequest,
+    task: &Arc<Task>,
+) -> Result<v1::WorkProgress, Error> {
+    require_conversions(controller)?;
+    let vm = find_vm(controller, &requester.scope, &request.vm)?;
+    request.vm = vm.id.to_string();
+    if vm.has_encrypted_disk() {
+        return Err(Error::refused(format!(
+            "VM {0} is encrypted, and an OVA would put its plaintext on a storage; download its disks in the console, or use \
+             `bell backup export`",
+            vm.spec.name
+        )));
+    }
+    at_rest(&vm)?;
+    let copied = CopiedAt { vm: vm.id, epoch: Epoch(task.once("epoch", vm.epoch.0).await?) };
+    controller.state().check_unchanged(copied).map_err(refusal)?;
+    let (mut job, storages, notes) =
+        plan_export(controller, &requester.scope, &vm, &mut request.storage, task)?;
+    let (name, pool) = (&vm.spec.name, vm.profile.pool.clone());
+    let subject = format!("export of VM {name}");
+    let (targets, stored) = (vec![Target::Vm(vm.id)], request.encode_to_vec());
+    task.begin(Begin { subject, pool: pool.clone(), targets, request: stored }).await?;
+    let (own_name, source) = (format!("{name}-{}", task.suffix()), format!("VM {name}"));
+    let volume = new_volumes::volume(VolumeKind::Export, &own_name, &request.storage, &source);
+    let is_from_host = job.disks.iter().flat_map(|it| &it.file).any(|it| it.storage.is_none());
+    let mut new = NewVolumes::of_task(task);
+    let written = async {
+        if requester.scope.is_delegated() && !task.is_resumed {
+            make_room(controller, &pool).await?;
         }
-        at_rest(&vm)?;
-        let copied = CopiedAt { vm: vm.id, epoch: Epoch(task.once("epoch", vm.epoch.0).await?) };
-        self.controller.state().check_unchanged(copied).map_err(refusal)?;
-        let (mut job, storages, notes) = self.plan_export(&vm, &mut request.storage, task)?;
-        let (name, pool) = (&vm.spec.name, vm.profile.pool.clone());
-        let subject = format!("export of VM {name}");
-        let (targets, stored) = (vec![Target::Vm(vm.id)], request.encode_to_vec());
-        task.begin(Begin { subject, pool: pool.clone(), targets, request: stored }).await?;
-        let (own_name, source) = (format!("{name}-{}", task.suffix()), format!("VM {name}"));
-        let volume = new_volumes::volume(VolumeKind::Export, &own_name, &request.storage, &source);
-        let is_from_host = job.disks.iter().flat_map(|it| &it.file).any(|it| it.storage.is_none());
-        let mut new = NewVolumes::of_task(task);
-        let written = async {
-            if self.scope.is_delegated() && !task.is_resumed {
-                self.make_room(&pool).await?;
+        let volume = Volume { pool, is_from_host, exported_vm: Some(vm.id), ..volume };
+        let target = new.add("the OVA", volume, None).await?;
+        job.target = Some(target.file.clone());
+        let storages = Vec::from_iter(storages.iter().map(String::as_str));
+        let write = || async {
+            if stored_bytes(&target).await? == 0 {
+                movers::run(task, (&storages, Some(&vm.spec)), mover::Job::Export(job.clone()))
+                    .await?;
             }
-            let volume = Volume { pool, is_from_host, exported_vm: Some(vm.id), ..volume };
-            let target = new.add("the OVA", volume, None).await?;
-            job.target = Some(target.file.clone());
-            let storages = Vec::from_iter(storages.iter().map(String::as_str));
-            let write = || async {
-                if stored_bytes(&target).await? == 0 {
-                    movers::run(task, (&storages, Some(&vm.spec)), mover::Job::Export(job.clone()))
-                        .await?;
-                }
-                stored_bytes(&target).await
-            };
-            let (bytes, path) = (task.despite_last_leader(write).await?, target.file.path.clone());
-            self.controller.state().check_unchanged(copied).map_err(refusal)?;
-            new.finished.insert(path.clone(), bytes);
-            let volume = Some(self.as_finished(&new, &path)?);
-            let done = v1::WorkProgress { volume, vm_id: request.vm, notes, ..Default::default() };
-            let finish = Change::Catalog(CatalogChange::FinishVolume { path, bytes });
-            new.commit(Step::result(done.clone()), finish).await.map(|_| done)
+            stored_bytes(&target).await
         };
-        let written = written.await;
-        new.settle(written).await
-    }
+        let (bytes, path) = (task.despite_last_leader(write).await?, target.file.path.clone());
+        controller.state().check_unchanged(copied).map_err(refusal)?;
+        new.finished.insert(path.clone(), bytes);
+        let volume = Some(as_finished(controller, &requester.scope, &new, &path)?);
+        let done = v1::WorkProgress { volume, vm_id: request.vm, notes, ..Default::default() };
+        let finish = Change::Catalog(CatalogChange::FinishVolume { path, bytes });
+        new.commit(Step::result(done.clone()), finish).await.map(|_| done)
+    };
+    let written = written.await;
+    new.settle(written).await
+}
 
-    /// Deletes the pool's oldest export if the pool has reached its limit of exports.
-    async fn make_room(&self, pool: &str) -> Result<(), Status> {
-        // Only exports without a number are compared by date. A date in the future is from an earlier leader, so that
-        // export is older than those of this one.
-        let now_ms = self.controller.clock.now_ms();
-        let order = |it: &Volume| (it.export_number, Reverse(clock::age_ms(it.created_at, now_ms)));
-        let mut kept: Vec<_> = (self.controller.state().catalog.volumes.iter())
-            .filter(|(_, it)| it.kind == VolumeKind::Export && it.pool == pool)
-            .filter(|(_, it)| it.state != VolumeState::Deleting)
-            .map(|(path, it)| (it.state != VolumeState::Ready, order(it), path.clone()))
-            .collect();
-        kept.sort();
-        match kept.first().filter(|_| kept.len() >= PER_POOL_MAX) {
-            None => Ok(()),
-            Some((false, _, path)) => files::delete_volume(&self.controller, path).await,
-            Some(_) => Err(Status::resource_exhausted(format!(
-                "pool {pool} has {PER_POOL_MAX} exports under way; wait for one, see `bell task list`"
-            ))),
-        }
+/// Deletes the pool's oldest export if the pool has reached its limit of exports.
+async fn make_room(controller: &Controller, pool: &str) -> Result<(), Error> {
+    // Only exports without a number are compared by date. A date in the future is from an earlier leader, so that
+    // export is older than those of this one.
+    let now_ms = controller.clock.now_ms();
+    let order = |it: &Volume| (it.export_number, Reverse(clock::age_ms(it.created_at, now_ms)));
+    let mut kept: Vec<_> = (controller.state().catalog.volumes.iter())
+        .filter(|(_, it)| it.kind == VolumeKind::Export && it.pool == pool)
+        .filter(|(_, it)| it.state != VolumeState::Deleting)
+        .map(|(path, it)| (it.state != VolumeState::Ready, order(it), path.clone()))
+        .collect();
+    kept.sort();
+    match kept.first().filter(|_| kept.len() >= PER_POOL_MAX) {
+        None => Ok(()),
+        Some((false, _, path)) => files::delete_volume(controller, path).await,
+        Some(_) => Err(Error::exhausted(format!(
+            "pool {pool} has {PER_POOL_MAX} exports under way; wait for one, see `bell task list`"
+        ))),
     }
+}
 
-    /// Returns the export job (whose target file is not set yet), the storages that the job uses, and the warnings. If
-    /// `storage` is empty, sets it to the storage of the VM's first disk, or else to the default storage.
-    fn plan_export(
-        &self,
-        vm: &Vm,
-        storage: &mut String,
-        task: &Task,
-    ) -> Result<(v1::ExportJob, Vec<String>, Vec<String>), Status> {
-        let (state, pool) = (self.controller.state(), &vm.profile.pool);
-        let shown = self.describe(&state, vm);
-        let spec = shown.spec.clone().unwrap_or_default();
-        let (mut disks, mut storages) = (Vec::new(), Vec::new());
-        for v1::Disk { path, format, .. } in shown.hard_disks() {
-            self.check_may_read(&state, path)?;
-            storages.push(state.storage_of(Path::new(path)).to_owned());
-            disks.push(v1::ExportedDisk {
-                file: Some(files::file_ref(&state, path)),
-                format: format.clone(),
-            });
-        }
-        if storage.is_empty() {
-            *storage =
-                storages.first().cloned().unwrap_or_else(|| state.storage_of(Path::new("")).into());
-        } else if !task.is_resumed {
-            state.storage(storage).map_err(refusal)?;
-            self.scope.check_storage(&state, pool, storage)?;
-        }
-        storages.push(storage.clone());
-        let (appliance, storage) = (Some(appliance(&shown, &spec)), agents::storage(&state));
-        Ok((
-            v1::ExportJob { appliance, disks, target: None, storage },
-            storages,
-            losses(&shown, &spec),
-        ))
+/// Returns the export job (whose target file is not set yet), the storages that the job uses, and the warnings. If
+/// `storage` is empty, sets it to the storage of the VM's first disk, or else to the default storage.
+fn plan_export(
+    controller: &Controller,
+    scope: &Scope,
+    vm: &Vm,
+    storage: &mut String,
+    task: &Task,
+) -> Result<(v1::ExportJob, Vec<String>, Vec<String>), Error> {
+    let (state, pool) = (controller.state(), &vm.profile.pool);
+    let shown = describe_vm(controller, scope, &state, vm);
+    let spec = shown.spec.clone().unwrap_or_default();
+    let (mut disks, mut storages) = (Vec::new(), Vec::new());
+    for v1::Disk { path, format, .. } in shown.hard_disks() {
+        check_may_read(scope, &state, path)?;
+        storages.push(state.storage_of(Path::new(path)).to_owned());
+        disks.push(v1::ExportedDisk {
+            file: Some(files::file_ref(&state, path)),
+            format: format.clone(),
+        });
     }
+    if storage.is_empty() {
+        *storage =
+            storages.first().cloned().unwrap_or_else(|| state.storage_of(Path::new("")).into());
+    } else if !task.is_resumed {
+        state.storage(storage).map_err(refusal)?;
+        scope.check_storage(&state, pool, storage)?;
+    }
+    storages.push(storage.clone());
+    let (appliance, storage) = (Some(appliance(&shown, &spec)), agents::storage(&state));
+    Ok((v1::ExportJob { appliance, disks, target: None, storage }, storages, losses(&shown, &spec)))
 }
 
 /// Deletes the exports that nobody has deleted within a day. Runs while this controller leads.

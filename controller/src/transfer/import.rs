@@ -11,17 +11,24 @@ use bellwether_proto::v1;
 use bellwether_types::size::SECTOR_BYTES;
 use bellwether_types::text::{excerpt, shorten};
 use prost::Message;
-use tonic::Status;
 
 use super::movers::{self, stored_bytes};
 use crate::backup::mover;
 use crate::base::commit::refusal;
+use crate::base::controller::Controller;
+use crate::base::error::Error;
 use crate::base::rpc::BoxStream;
-use crate::scope::handler::AdminApi;
+use crate::scope::Requester;
 use crate::storage::new_volumes::{self, NewVolumes, Target};
+use crate::storage::volumes::{as_finished, grow_file};
+use crate::tasks::job::run_task;
 use crate::tasks::{Begin, Job, Step, Task, job};
+use crate::transfer::appliance::check_appliance_options;
+use crate::transfer::movers::require_conversions;
+use crate::transfer::upload::take_attempts;
+use crate::vms::start::create_and_start;
 
-pub const IMPORT: Job = job!(Import, AdminApi::import_from_url);
+pub const IMPORT: Job = job!(Import, import_from_url);
 
 /// The key under which the task records the volume with the unconverted file.
 pub(super) const SOURCE: &str = "the source";
@@ -38,19 +45,19 @@ pub(super) enum Product {
 }
 
 impl Product {
-    pub fn of(kind: &str) -> Result<Self, Status> {
+    pub fn of(kind: &str) -> Result<Self, Error> {
         match kind {
             "disk" => Ok(Self::Volume(VolumeKind::Disk)),
             "image" => Ok(Self::Volume(VolumeKind::Image)),
             "vm" => Ok(Self::Vm),
-            _ => Err(Status::invalid_argument("the kind of an import is disk, image or vm")),
+            _ => Err(Error::invalid("the kind of an import is disk, image or vm")),
         }
     }
 }
 
 /// One import whose request has been checked.
 pub(super) struct Import<'a> {
-    pub api: &'a AdminApi,
+    pub requester: &'a Requester,
     pub task: &'a Arc<Task>,
     /// The request, with its storage and pool filled in.
     pub request: v1::ImportRequest,
@@ -58,80 +65,85 @@ pub(super) struct Import<'a> {
     pub source: String,
 }
 
-impl AdminApi {
-    pub async fn import_url(
-        &self,
-        request: v1::ImportRequest,
-    ) -> Result<BoxStream<v1::WorkProgress>, Status> {
-        self.run_task(&IMPORT, &request).await
-    }
+pub async fn import_url(
+    controller: &Arc<Controller>,
+    requester: &Requester,
+    request: v1::ImportRequest,
+) -> Result<BoxStream<v1::WorkProgress>, Error> {
+    run_task(controller, requester, &IMPORT, &request).await
+}
 
-    async fn import_from_url(
-        &self,
-        request: v1::ImportRequest,
-        task: &Arc<Task>,
-    ) -> Result<v1::WorkProgress, Status> {
-        self.scope.require(Permission::VolumeManage, "", "an import")?;
-        let url = Location::parse(request.url.as_str().into()).ok();
-        let url =
-            url.filter(|it| matches!(it, Location::Url(_)) && request.url.len() <= URL_BYTES_MAX);
-        let url = url.ok_or_else(|| {
-            Status::invalid_argument(
-                "the URL is invalid; give an http or https URL of at most 8 KiB",
-            )
-        })?;
-        self.import(task, request, &url.to_string(), None).await
-    }
+async fn import_from_url(
+    controller: &Controller,
+    requester: &Requester,
+    request: v1::ImportRequest,
+    task: &Arc<Task>,
+) -> Result<v1::WorkProgress, Error> {
+    requester.scope.require(Permission::VolumeManage, "", "an import")?;
+    let url = Location::parse(request.url.as_str().into()).ok();
+    let url = url.filter(|it| matches!(it, Location::Url(_)) && request.url.len() <= URL_BYTES_MAX);
+    let url = url.ok_or_else(|| {
+        Error::invalid("the URL is invalid; give an http or https URL of at most 8 KiB")
+    })?;
+    import(controller, requester, task, request, &url.to_string(), None).await
+}
 
-    /// Runs an import. For an `upload`, the client sends the file. Otherwise the file is downloaded from the request's
-    /// URL.
-    pub(super) async fn import(
-        &self,
-        task: &Arc<Task>,
-        request: v1::ImportRequest,
-        source: &str,
-        upload: Option<&v1::UploadHeader>,
-    ) -> Result<v1::WorkProgress, Status> {
-        let product = Product::of(&request.kind)?;
-        let start = product == Product::Vm && request.vm.as_ref().is_some_and(|it| it.start);
-        let create = async {
-            let stored = upload.map_or_else(|| request.encode_to_vec(), Message::encode_to_vec);
-            let source = shorten(source, SOURCE_CHARS_MAX);
-            let mut import = Import { api: self, task, request, source };
-            import.check(product)?;
-            import.begin(product, upload.is_some(), stored).await?;
-            let mut new = NewVolumes::of_task(task);
-            let done = import.run(&mut new, product, upload).await;
-            new.settle(done).await
-        };
-        self.create_and_start(task, start, Box::pin(create)).await
-    }
+/// Runs an import. For an `upload`, the client sends the file. Otherwise the file is downloaded from the request's
+/// URL.
+pub(super) async fn import(
+    controller: &Controller,
+    requester: &Requester,
+    task: &Arc<Task>,
+    request: v1::ImportRequest,
+    source: &str,
+    upload: Option<&v1::UploadHeader>,
+) -> Result<v1::WorkProgress, Error> {
+    let product = Product::of(&request.kind)?;
+    let start = product == Product::Vm && request.vm.as_ref().is_some_and(|it| it.start);
+    let create = async {
+        let stored = upload.map_or_else(|| request.encode_to_vec(), Message::encode_to_vec);
+        let source = shorten(source, SOURCE_CHARS_MAX);
+        let mut import = Import { requester, task, request, source };
+        import.check(product)?;
+        import.begin(product, upload.is_some(), stored).await?;
+        let mut new = NewVolumes::of_task(task);
+        let done = import.run(&mut new, product, upload).await;
+        new.settle(done).await
+    };
+    create_and_start(controller, &requester.scope, task, start, Box::pin(create)).await
 }
 
 impl Import<'_> {
     /// Runs the checks that are possible before the file has arrived.
-    fn check(&mut self, product: Product) -> Result<(), Status> {
-        let (api, request) = (self.api, &mut self.request);
-        api.require_conversions()?;
+    fn check(&mut self, product: Product) -> Result<(), Error> {
+        let controller = &self.task.controller;
+        let request = &mut self.request;
+        require_conversions(controller)?;
         if request.format.is_empty() {
             request.format = "auto".into();
         } else if request.format != "auto" {
-            request.format.parse::<Format>().map_err(Status::invalid_argument)?;
+            request.format.parse::<Format>().map_err(Error::invalid)?;
         }
         if !request.checksum.is_empty() {
-            request.checksum.parse::<Checksum>().map_err(Status::invalid_argument)?;
+            request.checksum.parse::<Checksum>().map_err(Error::invalid)?;
         }
         match product {
             Product::Vm => {
                 let options = request.vm.get_or_insert_default();
-                api.check_appliance_options(&request.name, &mut request.storage, options)
+                check_appliance_options(
+                    controller,
+                    &self.requester.scope,
+                    &request.name,
+                    &mut request.storage,
+                    options,
+                )
             }
             Product::Volume(_) if request.vm.is_some() => {
-                Err(Status::invalid_argument("`vm` is only for the kind vm"))
+                Err(Error::invalid("`vm` is only for the kind vm"))
             }
             Product::Volume(kind) => {
                 let volume = new_volumes::volume(kind, &request.name, &request.storage, "");
-                let state = api.controller.state();
+                let state = controller.state();
                 state.storage(&volume.storage).map_err(refusal)?;
                 if !self.task.is_resumed {
                     state.check_new_volume(&volume).map_err(refusal)?;
@@ -147,7 +159,7 @@ impl Import<'_> {
         product: Product,
         is_upload: bool,
         request: Vec<u8>,
-    ) -> Result<(), Status> {
+    ) -> Result<(), Error> {
         let v1::ImportRequest { kind, name, vm, .. } = &self.request;
         let noun = if product == Product::Vm { "VM" } else { kind };
         let subject = match (is_upload, name.as_str()) {
@@ -166,13 +178,13 @@ impl Import<'_> {
         new: &mut NewVolumes,
         product: Product,
         upload: Option<&v1::UploadHeader>,
-    ) -> Result<v1::WorkProgress, Status> {
+    ) -> Result<v1::WorkProgress, Error> {
         let v1::ImportRequest { name, storage, .. } = &self.request;
         let on = if storage.is_empty() { DEFAULT_STORAGE } else { storage };
         if product != Product::Volume(VolumeKind::Image)
-            && self.api.controller.state().catalog.encrypting.contains(on)
+            && self.task.controller.state().catalog.encrypting.contains(on)
         {
-            return Err(Status::failed_precondition(format!(
+            return Err(Error::refused(format!(
                 "storage {on} encrypts its disks, and a conversion would put plaintext there; convert the file on your \
                  machine with `bell disk import --name`, or import it to another storage and move it"
             )));
@@ -188,7 +200,9 @@ impl Import<'_> {
         let source = new.add(SOURCE, staged, None).await?.file;
         if self.task.recall::<()>(STORED).is_none() {
             match upload {
-                Some(header) => self.api.take_attempts(self.task, &source.path, header).await?,
+                Some(header) => {
+                    take_attempts(&self.task.controller, self.task, &source.path, header).await?
+                }
                 None => self.task.despite_last_leader(|| self.fetch(&source)).await?,
             }
             self.task.note(Step::new(STORED, &())).await?;
@@ -217,20 +231,26 @@ impl Import<'_> {
             } else {
                 "check that the URL leads to the file and not to a web page"
             };
-            return Err(Status::invalid_argument(format!(
+            return Err(Error::invalid(format!(
                 "the file is not a disk image: it has no known format, and its size is not a multiple of 512 bytes; \
                  {remedy}"
             )));
         }
         self.finish(new, &target).await?;
-        new.finish_one(self.api.as_finished(new, &target.file.path)?).await
+        new.finish_one(as_finished(
+            &self.task.controller,
+            &self.requester.scope,
+            new,
+            &target.file.path,
+        )?)
+        .await
     }
 
     pub fn volume(&self, kind: VolumeKind, name: &str) -> Volume {
         new_volumes::volume(kind, name, &self.request.storage, &self.source)
     }
 
-    async fn fetch(&self, target: &v1::FileRef) -> Result<(), Status> {
+    async fn fetch(&self, target: &v1::FileRef) -> Result<(), Error> {
         let job = v1::FetchJob {
             url: self.request.url.clone(),
             target: Some(target.clone()),
@@ -243,15 +263,16 @@ impl Import<'_> {
     }
 
     /// Records the size of a converted file, after padding the file to whole sectors.
-    pub async fn finish(&self, new: &mut NewVolumes, target: &Target) -> Result<(), Status> {
+    pub async fn finish(&self, new: &mut NewVolumes, target: &Target) -> Result<(), Error> {
         let (path, stored) = (target.file.path.clone(), stored_bytes(target).await?);
         if stored == 0 {
-            return Err(Status::invalid_argument(format!("`{}` has an empty disk", self.source)));
+            return Err(Error::invalid(format!("`{}` has an empty disk", self.source)));
         }
         let bytes = stored.next_multiple_of(SECTOR_BYTES);
         bellwether_core::check_size(bytes).map_err(refusal)?;
         if bytes != stored {
-            self.api.grow_file(&v1::DiskSize { path: path.clone(), bytes }, None).await?;
+            grow_file(&self.task.controller, &v1::DiskSize { path: path.clone(), bytes }, None)
+                .await?;
         }
         new.finished.insert(path, bytes);
         Ok(())

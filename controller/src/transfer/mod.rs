@@ -8,8 +8,8 @@
 //!   stopped VM --> ExportJob --> volume `export` --> download --> client
 //! ```
 
-mod appliance;
-mod download;
+pub mod appliance;
+pub mod download;
 pub mod export;
 pub mod import;
 mod movers;

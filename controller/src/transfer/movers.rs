@@ -4,13 +4,13 @@ use bellwether_core::{Node, State, version};
 use bellwether_proto::v1;
 use bellwether_types::capability::IMPORTS;
 use bellwether_types::vm::Spec;
-use tonic::Status;
 
 use crate::backup::mover::{self, Job, Mover, Output};
 use crate::base::agents::within;
 use crate::base::commit::refusal;
+use crate::base::controller::Controller;
+use crate::base::error::Error;
 use crate::base::files::{CALL_TIMEOUT, can_resume};
-use crate::scope::handler::AdminApi;
 use crate::storage::new_volumes::Target;
 use crate::tasks::Task;
 
@@ -23,16 +23,14 @@ pub fn can_convert(state: &State) -> bool {
     state.version >= version::TASKS && state.nodes.values().any(can_import) && can_resume(state)
 }
 
-impl AdminApi {
-    pub(super) fn require_conversions(&self) -> Result<(), Status> {
-        let (support, state) = (self.controller.support(None), self.controller.state());
-        version::require(&state, &support, version::TASKS).map_err(refusal)?;
-        can_convert(&state).then_some(()).ok_or_else(|| {
-            Status::failed_precondition(
-                "the cluster converts files only once all agents are upgraded; see `bell cluster status`",
-            )
-        })
-    }
+pub(super) fn require_conversions(controller: &Controller) -> Result<(), Error> {
+    let (support, state) = (controller.support(None), controller.state());
+    version::require(&state, &support, version::TASKS).map_err(refusal)?;
+    can_convert(&state).then_some(()).ok_or_else(|| {
+        Error::refused(
+            "the cluster converts files only once all agents are upgraded; see `bell cluster status`",
+        )
+    })
 }
 
 /// Runs a job on a node that sees these storages. If the job reads a VM's disks, the node is one of that VM's possible
@@ -41,7 +39,7 @@ pub async fn run(
     task: &Task,
     (storages, vm): (&[&str], Option<&Spec>),
     job: Job,
-) -> Result<Option<v1::Appliance>, Status> {
+) -> Result<Option<v1::Appliance>, Error> {
     let is_suitable =
         |node: &Node| can_import(node) && vm.is_none_or(|spec| spec.may_run_on(node.id));
     let work = async {
@@ -61,7 +59,7 @@ pub async fn run(
 
 /// Asks the agent how many bytes of a file are already stored. For a file that a data mover writes, any nonzero value
 /// means that it is complete. The mover is not asked, because it reads untrusted data and so is not trusted itself.
-pub async fn stored_bytes(Target { file, worker }: &Target) -> Result<u64, Status> {
+pub async fn stored_bytes(Target { file, worker }: &Target) -> Result<u64, Error> {
     let reply = worker.client.clone().get_resume_offset(within(CALL_TIMEOUT, file.clone())).await;
-    Ok(reply.map_err(|status| worker.failed(&status))?.into_inner().bytes)
+    Ok(reply.map_err(|status| worker.failed(&status.into()))?.into_inner().bytes)
 }

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bellwether_core::tasks::work::Operation;
@@ -18,15 +19,25 @@ use futures::{StreamExt, TryStreamExt, stream};
 use prost::{Message, Name};
 use serde_json::Value;
 use tokio::time::timeout;
+use tonic::Status;
 use tonic::transport::Channel;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response};
 
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 use crate::base::leadership::controller_node;
 use crate::base::links::Use;
 use crate::base::rpc::BoxStream;
 use crate::config::CONFIG_FILE;
-use crate::scope::handler::AdminApi;
+use crate::members::cluster::get_cluster_status;
+use crate::members::nodes::list_nodes;
+use crate::network::service::list_networks;
+use crate::scope::Requester;
+use crate::storage::ceph::service::get_ceph;
+use crate::storage::storages::list_storages;
+use crate::tasks::service::{list_events, list_tasks};
+use crate::validate::validate_cluster;
+use crate::vms::profile::describe_vm;
 
 const PART_MAX: Duration = Duration::from_secs(45);
 const FRAME_BYTES: usize = 1 << 20;
@@ -66,58 +77,64 @@ impl MemberDiagnostics for OwnFiles {
     }
 }
 
-impl AdminApi {
-    pub async fn get_support_bundle(
-        &self,
-        _: v1::SupportBundleRequest,
-    ) -> Result<BoxStream<v1::DataFrame>, Status> {
-        let api = Self::new(self.controller.clone());
-        let (reports, members) =
-            tokio::join!(Box::pin(api.reports()), of_members(&self.controller));
-        let now_s = self.controller.clock.now_ms() / 1000;
-        let packed = tokio::task::spawn_blocking(move || pack(reports, members, now_s)).await;
-        let (packed, missing) = packed.map_err(io::Error::from)??;
-        let total_bytes = packed.len() as u64;
-        let frames = (0..)
-            .step_by(FRAME_BYTES)
-            .zip(packed.chunks(FRAME_BYTES))
-            .chain([(total_bytes, &[][..])]);
-        let frames = frames.map(|(offset, data)| {
-            Ok(v1::DataFrame {
-                offset,
-                data: data.into(),
-                total_bytes,
-                last: data.is_empty(),
-                missing: missing.lines().filter(|_| data.is_empty()).map(str::to_owned).collect(),
-                ..Default::default()
-            })
-        });
-        Ok(Box::pin(stream::iter(Vec::from_iter(frames))))
-    }
+pub async fn get_support_bundle(
+    controller: &Arc<Controller>,
+    _: &Requester,
+    _: v1::SupportBundleRequest,
+) -> Result<BoxStream<v1::DataFrame>, Error> {
+    let cluster = Requester::cluster();
+    let (reports, members) =
+        tokio::join!(Box::pin(gather_reports(controller, &cluster)), of_members(controller));
+    let now_s = controller.clock.now_ms() / 1000;
+    let packed = tokio::task::spawn_blocking(move || pack(reports, members, now_s)).await;
+    let (packed, missing) = packed.map_err(io::Error::from)??;
+    let total_bytes = packed.len() as u64;
+    let frames =
+        (0..).step_by(FRAME_BYTES).zip(packed.chunks(FRAME_BYTES)).chain([(total_bytes, &[][..])]);
+    let frames = frames.map(|(offset, data)| {
+        Ok(v1::DataFrame {
+            offset,
+            data: data.into(),
+            total_bytes,
+            last: data.is_empty(),
+            missing: missing.lines().filter(|_| data.is_empty()).map(str::to_owned).collect(),
+            ..Default::default()
+        })
+    });
+    Ok(Box::pin(stream::iter(Vec::from_iter(frames))))
+}
 
-    async fn reports(&self) -> Vec<(&'static str, Result<Value, Status>)> {
-        let (vms, live) = {
-            let state = self.controller.state();
-            let vms = state.vms.values().map(|vm| json(self.describe(&state, vm))).collect();
-            let work = state.cluster_tasks.values().filter_map(|task| task.work.as_ref());
-            let live = work.filter(|it| it.operation == Operation::Validate);
-            let live =
-                live.flat_map(|it| v1::TaskProgress::decode(&*it.result)).map(json).collect();
-            (vms, live)
-        };
-        vec![
-            ("vms", Ok(vms)),
-            ("validate-live", Ok(live)),
-            ("status", self.get_cluster_status(<_>::default()).await.map(json)),
-            ("nodes", self.list_nodes(<_>::default()).await.map(json)),
-            ("networks", self.list_networks(<_>::default()).await.map(json)),
-            ("storages", self.list_storages(<_>::default()).await.map(json)),
-            ("ceph", self.get_ceph(<_>::default()).await.map(json)),
-            ("tasks", self.list_tasks(v1::ListTasksRequest { all: true }).await.map(json)),
-            ("events", all(self.list_events(<_>::default()).await).await),
-            ("validate", all(self.validate_cluster(<_>::default()).await).await),
-        ]
-    }
+async fn gather_reports(
+    controller: &Arc<Controller>,
+    requester: &Requester,
+) -> Vec<(&'static str, Result<Value, Error>)> {
+    let (vms, live) = {
+        let state = controller.state();
+        let vms = state
+            .vms
+            .values()
+            .map(|vm| json(describe_vm(controller, &requester.scope, &state, vm)))
+            .collect();
+        let work = state.cluster_tasks.values().filter_map(|task| task.work.as_ref());
+        let live = work.filter(|it| it.operation == Operation::Validate);
+        let live = live.flat_map(|it| v1::TaskProgress::decode(&*it.result)).map(json).collect();
+        (vms, live)
+    };
+    vec![
+        ("vms", Ok(vms)),
+        ("validate-live", Ok(live)),
+        ("status", get_cluster_status(controller, requester, <_>::default()).await.map(json)),
+        ("nodes", list_nodes(controller, requester, <_>::default()).await.map(json)),
+        ("networks", list_networks(controller, requester, <_>::default()).await.map(json)),
+        ("storages", list_storages(controller, requester, <_>::default()).await.map(json)),
+        ("ceph", get_ceph(controller, requester, <_>::default()).await.map(json)),
+        (
+            "tasks",
+            list_tasks(controller, requester, v1::ListTasksRequest { all: true }).await.map(json),
+        ),
+        ("events", all(list_events(controller, requester, <_>::default()).await).await),
+        ("validate", all(validate_cluster(controller, requester, <_>::default()).await).await),
+    ]
 }
 
 fn json<M: Message + Name>(message: M) -> Value {
@@ -125,7 +142,7 @@ fn json<M: Message + Name>(message: M) -> Value {
 }
 
 /// The messages that arrive in time.
-async fn all<M: Message + Name>(messages: Result<BoxStream<M>, Status>) -> Result<Value, Status> {
+async fn all<M: Message + Name>(messages: Result<BoxStream<M>, Error>) -> Result<Value, Error> {
     let (mut messages, mut found) = (messages?, Vec::new());
     let deadline = tokio::time::Instant::now() + PART_MAX;
     while let Ok(next) = tokio::time::timeout_at(deadline, messages.try_next()).await {
@@ -167,14 +184,14 @@ async fn collect(
             MemberDiagnosticsClient::new(channel?).collect_files(v1::SupportBundleRequest {}).await;
         reply
             .map(|it| it.into_inner().files)
-            .map_err(|status| crate::base::agents::why(&status).to_owned())
+            .map_err(|status| crate::base::agents::why(&status.into()).to_owned())
     };
     (member, timeout(PART_MAX, call).await.unwrap_or_else(|_| Err("no answer".into())))
 }
 
 /// Returns the archive, and the text of its `missing.txt`.
 fn pack(
-    reports: Vec<(&str, Result<Value, Status>)>,
+    reports: Vec<(&str, Result<Value, Error>)>,
     members: Vec<(String, Result<Files, String>)>,
     now_s: u64,
 ) -> io::Result<(Vec<u8>, String)> {
@@ -190,7 +207,7 @@ fn pack(
     for (name, report) in reports {
         match report {
             Ok(value) => add(&format!("{name}.json"), &format!("{:#}\n", scrub_json(value)))?,
-            Err(status) => missing.push_str(&format!("{name}.json: {}\n", status.message())),
+            Err(error) => missing.push_str(&format!("{name}.json: {}\n", error.message())),
         }
     }
     for (member, files) in members {

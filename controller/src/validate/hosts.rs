@@ -3,11 +3,11 @@
 use bellwether_core::state::{Node, State};
 use bellwether_proto::v1;
 use futures::{StreamExt, stream};
-use tonic::Code;
 
 use super::{Fault, Validation};
 use crate::base::agents;
 use crate::base::agents::why;
+use crate::base::error::ErrorKind;
 
 /// How many nodes are tested at once. The number is limited because each self-test writes a small state file to the
 /// shared storage.
@@ -35,9 +35,9 @@ impl Validation {
         while let Some((result, node)) = results.next().await {
             match result {
                 Ok(checks) => self.report_checks(&node, checks).await,
-                Err(status) => {
-                    let text = format!("the self-test did not run: {}", why(&status));
-                    let is_too_old = status.code() == Code::Unimplemented;
+                Err(error) => {
+                    let text = format!("the self-test did not run: {}", why(&error));
+                    let is_too_old = error.kind() == ErrorKind::Unsupported;
                     let fault = if is_too_old { Fault::Warning(text) } else { Fault::Failed(text) };
                     self.report(&node, "selftest", Err(fault)).await;
                 }

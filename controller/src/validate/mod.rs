@@ -25,12 +25,13 @@ use tokio::sync::mpsc;
 
 use crate::base::agents::storage;
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 use crate::base::rpc::BoxStream;
 use crate::certificates::{self, Expiring, supplied};
 use crate::fencing::power::{self, Device};
 use crate::members::cluster::controllers;
 use crate::recovery::check_backups;
-use crate::scope::handler::AdminApi;
+use crate::scope::Requester;
 use crate::storage::probe;
 use crate::tasks::Loops;
 
@@ -38,18 +39,17 @@ use crate::tasks::Loops;
 /// so an offset makes the guest's clock wrong.
 const CLOCK_OFFSET_MS_MAX: u64 = 1000;
 
-impl AdminApi {
-    /// Validates the cluster, and streams the result of each check as soon as it is known.
-    pub async fn validate_cluster(
-        &self,
-        _: v1::ValidateClusterRequest,
-    ) -> Result<BoxStream<v1::Finding>, tonic::Status> {
-        let (report, findings) = mpsc::channel(16);
-        tokio::spawn(Validation { controller: Arc::clone(&self.controller), report }.run());
-        Ok(Box::pin(stream::unfold(findings, |mut findings| async move {
-            findings.recv().await.map(|finding| (Ok(finding), findings))
-        })))
-    }
+/// Validates the cluster, and streams the result of each check as soon as it is known.
+pub async fn validate_cluster(
+    controller: &Arc<Controller>,
+    _: &Requester,
+    _: v1::ValidateClusterRequest,
+) -> Result<BoxStream<v1::Finding>, Error> {
+    let (report, findings) = mpsc::channel(16);
+    tokio::spawn(Validation { controller: Arc::clone(controller), report }.run());
+    Ok(Box::pin(stream::unfold(findings, |mut findings| async move {
+        findings.recv().await.map(|finding| (Ok(finding), findings))
+    })))
 }
 
 struct Validation {

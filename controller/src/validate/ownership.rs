@@ -22,8 +22,8 @@ impl Validation {
                     }
                 }
                 Ok(None) => Err(Fault::Off(about("the probe needs a second node"))),
-                Err(status) => {
-                    let text = format!("the probe did not complete: {}", why(&status));
+                Err(error) => {
+                    let text = format!("the probe did not complete: {}", why(&error));
                     Err(Fault::Warning(about(&text)))
                 }
             };

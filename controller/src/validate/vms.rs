@@ -70,8 +70,8 @@ impl Validation {
     async fn check_disks(&self, node: &Node, uses: &[DiskUse]) {
         let warnings = match identify(&self.controller, node, uses).await {
             Ok(identities) => conflicts(uses, &identities).into_iter().map(shared_disk).collect(),
-            Err(status) => {
-                vec![format!("{} could not compare the disks: {}", node.name, why(&status))]
+            Err(error) => {
+                vec![format!("{} could not compare the disks: {}", node.name, why(&error))]
             }
         };
         self.warn_of("disk", warnings, "no two VMs write to the same disk").await;

@@ -18,23 +18,27 @@ use bellwether_types::Epoch;
 use bellwether_types::VmId;
 use bellwether_types::encryption::{KeyId, checkpoint_name, is_encrypted};
 use prost::Message;
-use tonic::Status;
 
 use super::cloud_init;
 use super::provision::placeholder;
 use super::start::{await_vm_task, created};
 use crate::base::agents;
-use crate::base::commit::{commit, refusal};
+use crate::base::commit::{commit, refusal, require_catalog};
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 use crate::base::pace::Changes;
 use crate::base::rpc::BoxStream;
-use crate::scope::handler::AdminApi;
+use crate::scope::lookup::find_vm;
+use crate::scope::{Requester, Scope};
 use crate::storage::new_volumes::{self, Keying, NewVolumes};
 use crate::storage::volumes::at_rest;
 use crate::tasks::Running;
+use crate::tasks::job::run_task;
 use crate::tasks::{Begin, Job, Step, Task, job};
+use crate::vms::provision::{commit_provision, volume_name, write_seed};
+use crate::vms::start::create_and_start;
 
-pub const CLONE: Job = job!(Clone, AdminApi::clone_and_start);
+pub const CLONE: Job = job!(Clone, clone_and_start);
 
 const CHECKPOINT_STEP: &str = "checkpoint";
 /// The longest interval between clean-ups of the checkpoints that clones have left behind. Clean-ups must also run
@@ -49,240 +53,254 @@ enum Source {
     Checkpoint(PathBuf),
 }
 
-impl AdminApi {
-    pub async fn clone_vm(
-        &self,
-        request: v1::CloneRequest,
-    ) -> Result<BoxStream<v1::WorkProgress>, Status> {
-        self.run_task(&CLONE, &request).await
-    }
+pub async fn clone_vm(
+    controller: &Arc<Controller>,
+    requester: &Requester,
+    request: v1::CloneRequest,
+) -> Result<BoxStream<v1::WorkProgress>, Error> {
+    run_task(controller, requester, &CLONE, &request).await
+}
 
-    async fn clone_and_start(
-        &self,
-        request: v1::CloneRequest,
-        task: &Arc<Task>,
-    ) -> Result<v1::WorkProgress, Status> {
-        self.create_and_start(task, request.start, Box::pin(self.make_clone(request, task))).await
-    }
+async fn clone_and_start(
+    controller: &Controller,
+    requester: &Requester,
+    request: v1::CloneRequest,
+    task: &Arc<Task>,
+) -> Result<v1::WorkProgress, Error> {
+    create_and_start(
+        controller,
+        &requester.scope,
+        task,
+        request.start,
+        Box::pin(make_clone(controller, &requester.scope, request, task)),
+    )
+    .await
+}
 
-    async fn make_clone(
-        &self,
-        mut request: v1::CloneRequest,
-        task: &Arc<Task>,
-    ) -> Result<v1::WorkProgress, Status> {
-        self.require_catalog()?;
-        let source = self.find_vm(&request.vm)?;
-        request.vm = source.id.to_string();
-        source.check_not_restoring("clone").map_err(refusal)?;
-        let (clone, notes) = self.draft_clone(&source, (task.new_vm_id(0), &request.name))?;
-        let network = request.network.clone().unwrap_or_default();
-        cloud_init::identity(&self.controller.state(), &clone, &network)?;
-        self.check_clone_allowed(&source, &clone, &request)?;
-        if !task.is_resumed {
-            let state = self.controller.state();
-            state
-                .check_quota(&clone.profile.pool, Amounts::disk(state.writable_bytes(&source)))
-                .map_err(refusal)?;
+async fn make_clone(
+    controller: &Controller,
+    scope: &Scope,
+    mut request: v1::CloneRequest,
+    task: &Arc<Task>,
+) -> Result<v1::WorkProgress, Error> {
+    require_catalog(controller)?;
+    let source = find_vm(controller, scope, &request.vm)?;
+    request.vm = source.id.to_string();
+    source.check_not_restoring("clone").map_err(refusal)?;
+    let (clone, notes) = draft_clone(controller, &source, (task.new_vm_id(0), &request.name))?;
+    let network = request.network.clone().unwrap_or_default();
+    cloud_init::identity(&controller.state(), &clone, &network)?;
+    check_clone_allowed(controller, scope, &source, &clone, &request)?;
+    if !task.is_resumed {
+        let state = controller.state();
+        state
+            .check_quota(&clone.profile.pool, Amounts::disk(state.writable_bytes(&source)))
+            .map_err(refusal)?;
+    }
+    // Record whether the source is off, and its epoch, so that a new leader that resumes this task copies the same
+    // disk contents.
+    let is_off = task.once("is off", source.place.runner().is_none()).await?;
+    let first = CopiedAt { vm: source.id, epoch: Epoch(task.once("epoch", source.epoch.0).await?) };
+    if is_off {
+        controller.state().check_unchanged(first).map_err(refusal)?;
+    }
+    let copied = is_off.then(|| at_rest(&source)).transpose()?;
+    let name = format!("clone-{}", task.suffix());
+    task.begin(Begin {
+        subject: format!("clone of VM {} as {}", source.spec.name, clone.spec.name),
+        pool: clone.profile.pool.clone(),
+        // If the task ends without deleting its checkpoint, the leader deletes the checkpoint later.
+        targets: vec![
+            Target::Vm(source.id),
+            Target::NewVm(clone.spec.name.clone()),
+            Target::Checkpoint(name.clone()),
+        ],
+        request: request.encode_to_vec(),
+    })
+    .await?;
+    let done = v1::WorkProgress { vm_id: clone.id.to_string(), notes, ..Default::default() };
+    let from = match copied {
+        Some(copied) => Source::Disks(copied),
+        None => {
+            Source::Checkpoint(checkpoint_for_clone(controller, scope, &source, &name, task).await?)
         }
-        // Record whether the source is off, and its epoch, so that a new leader that resumes this task copies the same
-        // disk contents.
-        let is_off = task.once("is off", source.place.runner().is_none()).await?;
-        let first =
-            CopiedAt { vm: source.id, epoch: Epoch(task.once("epoch", source.epoch.0).await?) };
-        if is_off {
-            self.controller.state().check_unchanged(first).map_err(refusal)?;
-        }
-        let copied = is_off.then(|| at_rest(&source)).transpose()?;
-        let name = format!("clone-{}", task.suffix());
-        task.begin(Begin {
-            subject: format!("clone of VM {} as {}", source.spec.name, clone.spec.name),
-            pool: clone.profile.pool.clone(),
-            // If the task ends without deleting its checkpoint, the leader deletes the checkpoint later.
-            targets: vec![
-                Target::Vm(source.id),
-                Target::NewVm(clone.spec.name.clone()),
-                Target::Checkpoint(name.clone()),
-            ],
-            request: request.encode_to_vec(),
-        })
+    };
+    let cloned = copy_vm(
+        controller,
+        scope,
+        (&source, from),
+        clone,
+        &request,
+        (task, created(&done, request.start)),
+    )
+    .await;
+    if !is_off
+        && let Ok(Outcome::Task(deletion)) =
+            commit(controller, delete_checkpoint(&source, &name)).await
+    {
+        let _left_to_the_leader = await_vm_task(task, deletion, "deleting the checkpoint").await;
+    }
+    cloned.map(|()| done)
+}
+
+/// Checks that the caller may create the clone. The clone's NICs are checked like new ones. Its read-only files and
+/// rules are not checked, because it keeps those of its source.
+fn check_clone_allowed(
+    controller: &Controller,
+    scope: &Scope,
+    source: &Vm,
+    clone: &Vm,
+    request: &v1::CloneRequest,
+) -> Result<(), Error> {
+    let (state, pool) = (controller.state(), &clone.profile.pool);
+    scope.check_start(request.start, pool)?;
+    scope.check_clone_source(source)?;
+    scope.check_nics(&state, None, clone)?;
+    scope.check_cloud_init(request.network.as_ref())?;
+    if !request.storage.is_empty() {
+        scope.check_storage(&state, pool, &request.storage)?;
+    }
+    Ok(())
+}
+
+/// Builds the clone, with a new identity and with placeholder paths for the disks that are still to be copied. Also
+/// returns notes on the source's settings that the clone does not inherit.
+fn draft_clone(
+    controller: &Controller,
+    source: &Vm,
+    (id, name): (VmId, &str),
+) -> Result<(Vm, Vec<String>), Error> {
+    if source.spec.nics.iter().any(|nic| !nic.options.tap.is_empty()) {
+        return Err(Error::refused(format!(
+            "VM {} has a NIC on an existing tap device, which two VMs cannot share; remove that NIC first",
+            source.spec.name
+        )));
+    }
+    let state = controller.state();
+    let definition = Definition::of(&state, source).for_purpose(Purpose::Clone);
+    let (mut clone, _no_forwards) = definition.into_vm(id);
+    clone.spec.name = name.into();
+    for (index, disk) in clone.spec.disks.iter_mut().enumerate().filter(|(_, it)| !it.read_only) {
+        disk.path = placeholder(index);
+    }
+    let mut notes = state.drop_conflicting_rules(&mut clone);
+    if !source.changes.is_empty() {
+        notes.push(format!("it lacks the pending changes: {}", in_words(&source.changes)));
+    }
+    state.check_new_vm(&clone).map_err(refusal)?;
+    Ok((clone, notes.iter().map(|note| format!("VM {name}: {note}")).collect()))
+}
+
+/// Takes the checkpoint, and returns its directory.
+async fn checkpoint_for_clone(
+    controller: &Controller,
+    scope: &Scope,
+    vm: &Vm,
+    name: &str,
+    task: &Task,
+) -> Result<PathBuf, Error> {
+    if task.recall::<()>(CHECKPOINT_STEP).is_none() {
+        let request = TaskRequest {
+            vm: vm.id,
+            kind: TaskKind::Checkpoint,
+            node: None,
+            by: Actor::Clone.into(),
+        };
+        task.commit(
+            Step::new(CHECKPOINT_STEP, &()),
+            Change::BeginCheckpoint { request, name: name.into() },
+        )
         .await?;
-        let done = v1::WorkProgress { vm_id: clone.id.to_string(), notes, ..Default::default() };
-        let from = match copied {
-            Some(copied) => Source::Disks(copied),
-            None => Source::Checkpoint(self.checkpoint_for_clone(&source, &name, task).await?),
-        };
-        let cloned = self
-            .copy_vm((&source, from), clone, &request, (task, created(&done, request.start)))
-            .await;
-        if !is_off
-            && let Ok(Outcome::Task(deletion)) =
-                commit(&self.controller, delete_checkpoint(&source, &name)).await
-        {
-            let _left_to_the_leader =
-                await_vm_task(task, deletion, "deleting the checkpoint").await;
-        }
-        cloned.map(|()| done)
     }
-
-    /// Checks that the caller may create the clone. The clone's NICs are checked like new ones. Its read-only files and
-    /// rules are not checked, because it keeps those of its source.
-    fn check_clone_allowed(
-        &self,
-        source: &Vm,
-        clone: &Vm,
-        request: &v1::CloneRequest,
-    ) -> Result<(), Status> {
-        let (state, pool) = (self.controller.state(), &clone.profile.pool);
-        self.scope.check_start(request.start, pool)?;
-        self.scope.check_clone_source(source)?;
-        self.scope.check_nics(&state, None, clone)?;
-        self.scope.check_cloud_init(request.network.as_ref())?;
-        if !request.storage.is_empty() {
-            self.scope.check_storage(&state, pool, &request.storage)?;
-        }
-        Ok(())
-    }
-
-    /// Builds the clone, with a new identity and with placeholder paths for the disks that are still to be copied. Also
-    /// returns notes on the source's settings that the clone does not inherit.
-    fn draft_clone(
-        &self,
-        source: &Vm,
-        (id, name): (VmId, &str),
-    ) -> Result<(Vm, Vec<String>), Status> {
-        if source.spec.nics.iter().any(|nic| !nic.options.tap.is_empty()) {
-            return Err(Status::failed_precondition(format!(
-                "VM {} has a NIC on an existing tap device, which two VMs cannot share; remove that NIC first",
-                source.spec.name
-            )));
-        }
-        let state = self.controller.state();
-        let definition = Definition::of(&state, source).for_purpose(Purpose::Clone);
-        let (mut clone, _no_forwards) = definition.into_vm(id);
-        clone.spec.name = name.into();
-        for (index, disk) in clone.spec.disks.iter_mut().enumerate().filter(|(_, it)| !it.read_only)
-        {
-            disk.path = placeholder(index);
-        }
-        let mut notes = state.drop_conflicting_rules(&mut clone);
-        if !source.changes.is_empty() {
-            notes.push(format!("it lacks the pending changes: {}", in_words(&source.changes)));
-        }
-        state.check_new_vm(&clone).map_err(refusal)?;
-        Ok((clone, notes.iter().map(|note| format!("VM {name}: {note}")).collect()))
-    }
-
-    /// Takes the checkpoint, and returns its directory.
-    async fn checkpoint_for_clone(
-        &self,
-        vm: &Vm,
-        name: &str,
-        task: &Task,
-    ) -> Result<PathBuf, Status> {
-        if task.recall::<()>(CHECKPOINT_STEP).is_none() {
-            let request = TaskRequest {
-                vm: vm.id,
-                kind: TaskKind::Checkpoint,
-                node: None,
-                by: Actor::Clone.into(),
-            };
-            task.commit(
-                Step::new(CHECKPOINT_STEP, &()),
-                Change::BeginCheckpoint { request, name: name.into() },
-            )
-            .await?;
-        }
-        let checkpoint = |vm: Vm| vm.checkpoints.into_iter().find(|it| it.name == name);
-        let begun = checkpoint(self.find_vm(&vm.id.to_string())?);
-        let Checkpoint { task: taking, taken, .. } = begun.ok_or_else(|| {
-            Status::failed_precondition(
-                "taking a checkpoint of the running VM failed; see `bell task list --all`",
-            )
-        })?;
-        if taken.is_none() {
-            tokio::select! {
-                taken = await_vm_task(task, taking, "taking a checkpoint of the running VM") => taken?,
-                by = task.cancellation() => {
-                    let error = task.give_up(&by);
-                    // If the checkpoint completes before the cancellation, the leader deletes it later.
-                    if commit(&self.controller, Change::CancelTask { task: taking, by }).await.is_ok() {
-                        let _cancelled = await_vm_task(task, taking, "cancelling the checkpoint").await;
-                    }
-                    return Err(error);
+    let checkpoint = |vm: Vm| vm.checkpoints.into_iter().find(|it| it.name == name);
+    let begun = checkpoint(find_vm(controller, scope, &vm.id.to_string())?);
+    let Checkpoint { task: taking, taken, .. } = begun.ok_or_else(|| {
+        Error::refused("taking a checkpoint of the running VM failed; see `bell task list --all`")
+    })?;
+    if taken.is_none() {
+        tokio::select! {
+            taken = await_vm_task(task, taking, "taking a checkpoint of the running VM") => taken?,
+            by = task.cancellation() => {
+                let error = task.give_up(&by);
+                // If the checkpoint completes before the cancellation, the leader deletes it later.
+                if commit(controller, Change::CancelTask { task: taking, by }).await.is_ok() {
+                    let _cancelled = await_vm_task(task, taking, "cancelling the checkpoint").await;
                 }
+                return Err(error);
             }
         }
-        let taken = checkpoint(self.find_vm(&vm.id.to_string())?).and_then(|it| it.taken);
-        if taken.is_none_or(|taken| taken.spec.disks != vm.spec.disks) {
-            return Err(Status::aborted(format!(
-                "VM {} was changed meanwhile; try again",
-                vm.spec.name
-            )));
-        }
-        let storage = agents::storage(&self.controller.state());
-        Ok(Path::new(&storage).join(format!("state/{}.checkpoint.{taking}", vm.id)))
     }
+    let taken = checkpoint(find_vm(controller, scope, &vm.id.to_string())?).and_then(|it| it.taken);
+    if taken.is_none_or(|taken| taken.spec.disks != vm.spec.disks) {
+        return Err(Error::aborted(format!(
+            "VM {} was changed meanwhile; try again",
+            vm.spec.name
+        )));
+    }
+    let storage = agents::storage(&controller.state());
+    Ok(Path::new(&storage).join(format!("state/{}.checkpoint.{taking}", vm.id)))
+}
 
-    async fn copy_vm(
-        &self,
-        (source, from): (&Vm, Source),
-        mut clone: Vm,
-        request: &v1::CloneRequest,
-        (task, result): (&Arc<Task>, Step),
-    ) -> Result<(), Status> {
-        let mut new = NewVolumes::of_task(task);
-        let copied = if let Source::Disks(copied) = from { Some(copied) } else { None };
-        let cloned = async {
-            for (index, disk) in source.spec.disks.iter().enumerate() {
-                let known = self.controller.state().volume_at(&disk.path).cloned();
-                let file = match &from {
-                    Source::Checkpoint(directory) if !disk.read_only => {
-                        directory.join(checkpoint_name(disk.slot_at(index), KeyId::of(&disk.path)))
-                    }
-                    _ => disk.path.clone(),
-                };
-                let file = file.display().to_string();
-                let path = if !disk.read_only {
-                    let own = known.as_ref().map_or("", |volume| &volume.storage);
-                    let storage = if request.storage.is_empty() { own } else { &request.storage };
-                    let kind = VolumeKind::for_copy_of(disk);
-                    let name = self.volume_name(kind, &clone.spec.name);
-                    let origin = format!("VM {}", source.spec.name);
-                    let volume = new_volumes::volume(kind, &name, storage, &origin);
-                    let bytes = known.as_ref().map_or(0, |known| known.bytes);
-                    let volume = new_volumes::for_vm(volume, &clone, bytes);
-                    let keying = Keying::new_if(is_encrypted(&disk.path));
-                    let target = new.add_with(&file, (volume, keying), Some(&clone.spec)).await?;
-                    let name = self
-                        .controller
-                        .state()
-                        .catalog
-                        .volumes
-                        .get(&target.file.path)
-                        .map_or(name, |it| it.name.clone());
-                    let step = format!("copying to {} {name}", kind.as_str());
-                    new.fill_for(&disk.path.to_string_lossy(), target, (&file, 0), &step).await?
-                } else if known.is_some_and(|volume| volume.kind == VolumeKind::Seed) {
-                    let network = request.network.clone().unwrap_or_default();
-                    let network =
-                        v1::CloudInit { hostname: String::new(), ssh_keys: Vec::new(), ..network };
-                    let files = cloud_init::identity(&self.controller.state(), &clone, &network)?;
-                    self.write_seed(&mut new, &clone.spec, files, &file).await?
-                } else {
-                    continue;
-                };
-                clone.spec.disks[index].path = path.into();
-            }
-            // The source may have been quarantined during the copy. Look it up again, so that the clone inherits the
-            // quarantine.
-            let quarantine =
-                self.find_vm(&source.id.to_string()).ok().and_then(|it| it.profile.quarantine);
-            clone.profile.quarantine = quarantine.or(clone.profile.quarantine.take());
-            self.commit_provision(clone, &new, copied, result).await
-        };
-        let cloned = cloned.await;
-        new.settle(cloned).await
-    }
+async fn copy_vm(
+    controller: &Controller,
+    scope: &Scope,
+    (source, from): (&Vm, Source),
+    mut clone: Vm,
+    request: &v1::CloneRequest,
+    (task, result): (&Arc<Task>, Step),
+) -> Result<(), Error> {
+    let mut new = NewVolumes::of_task(task);
+    let copied = if let Source::Disks(copied) = from { Some(copied) } else { None };
+    let cloned = async {
+        for (index, disk) in source.spec.disks.iter().enumerate() {
+            let known = controller.state().volume_at(&disk.path).cloned();
+            let file = match &from {
+                Source::Checkpoint(directory) if !disk.read_only => {
+                    directory.join(checkpoint_name(disk.slot_at(index), KeyId::of(&disk.path)))
+                }
+                _ => disk.path.clone(),
+            };
+            let file = file.display().to_string();
+            let path = if !disk.read_only {
+                let own = known.as_ref().map_or("", |volume| &volume.storage);
+                let storage = if request.storage.is_empty() { own } else { &request.storage };
+                let kind = VolumeKind::for_copy_of(disk);
+                let name = volume_name(controller, kind, &clone.spec.name);
+                let origin = format!("VM {}", source.spec.name);
+                let volume = new_volumes::volume(kind, &name, storage, &origin);
+                let bytes = known.as_ref().map_or(0, |known| known.bytes);
+                let volume = new_volumes::for_vm(volume, &clone, bytes);
+                let keying = Keying::new_if(is_encrypted(&disk.path));
+                let target = new.add_with(&file, (volume, keying), Some(&clone.spec)).await?;
+                let name = controller
+                    .state()
+                    .catalog
+                    .volumes
+                    .get(&target.file.path)
+                    .map_or(name, |it| it.name.clone());
+                let step = format!("copying to {} {name}", kind.as_str());
+                new.fill_for(&disk.path.to_string_lossy(), target, (&file, 0), &step).await?
+            } else if known.is_some_and(|volume| volume.kind == VolumeKind::Seed) {
+                let network = request.network.clone().unwrap_or_default();
+                let network =
+                    v1::CloudInit { hostname: String::new(), ssh_keys: Vec::new(), ..network };
+                let files = cloud_init::identity(&controller.state(), &clone, &network)?;
+                write_seed(&mut new, &clone.spec, files, &file).await?
+            } else {
+                continue;
+            };
+            clone.spec.disks[index].path = path.into();
+        }
+        // The source may have been quarantined during the copy. Look it up again, so that the clone inherits the
+        // quarantine.
+        let quarantine = find_vm(controller, scope, &source.id.to_string())
+            .ok()
+            .and_then(|it| it.profile.quarantine);
+        clone.profile.quarantine = quarantine.or(clone.profile.quarantine.take());
+        commit_provision(controller, clone, &new, copied, result).await
+    };
+    let cloned = cloned.await;
+    new.settle(cloned).await
 }
 
 fn abandoned_checkpoints(controller: &Controller) -> Vec<Change> {

@@ -12,7 +12,8 @@ use bellwether_proto::v1;
 use bellwether_types::network::Cidr;
 use bellwether_types::text::excerpt;
 use serde_json::{Value, json};
-use tonic::Status;
+
+use crate::base::error::Error;
 
 const KEYS_MAX: usize = 32;
 const KEY_BYTES_MAX: usize = 16 << 10;
@@ -23,14 +24,14 @@ pub type SeedFiles = BTreeMap<String, Vec<u8>>;
 
 /// Normalises the SSH keys to one key per entry, and returns a warning for each setting that is unlikely to work in the
 /// guest.
-pub fn review(config: &mut v1::CloudInit) -> Result<Vec<String>, Status> {
+pub fn review(config: &mut v1::CloudInit) -> Result<Vec<String>, Error> {
     // Join the keys into one text, because clients send each line of a key file as a separate key, even the lines of
     // one RFC 4716 block.
     let text = config.ssh_keys.join("\n");
     if ssh_keys::has_private_key(&text) {
         let text =
             "a private key was given as an SSH key; give its public key, usually a .pub file";
-        return Err(Status::invalid_argument(text));
+        return Err(Error::invalid(text));
     }
     let mut warnings = Vec::from_iter(user_data::warning(&config.user_data));
     let keys = ssh_keys::parse(&text).into_iter().take(KEYS_MAX + 1).map(|key| {
@@ -46,7 +47,7 @@ pub fn review(config: &mut v1::CloudInit) -> Result<Vec<String>, Status> {
 }
 
 /// All files of a new VM's cloud-init seed.
-pub fn files(state: &State, vm: &Vm, config: &v1::CloudInit) -> Result<SeedFiles, Status> {
+pub fn files(state: &State, vm: &Vm, config: &v1::CloudInit) -> Result<SeedFiles, Error> {
     check(config)?;
     let mut vendor = json!({ "manage_etc_hosts": "localhost" });
     if !config.user.is_empty() {
@@ -67,7 +68,7 @@ pub fn files(state: &State, vm: &Vm, config: &v1::CloudInit) -> Result<SeedFiles
 }
 
 /// The files of a cloud-init seed that differ between a VM and its clone. The instance ID is the VM's ID.
-pub fn identity(state: &State, vm: &Vm, config: &v1::CloudInit) -> Result<SeedFiles, Status> {
+pub fn identity(state: &State, vm: &Vm, config: &v1::CloudInit) -> Result<SeedFiles, Error> {
     let hostname = if config.hostname.is_empty() { &vm.spec.name } else { &config.hostname };
     // cloud-init adds the SSH keys in `meta-data` to those in the user data, so the user data cannot replace them.
     let meta = json!({ "instance-id": vm.id.to_string(), "local-hostname": hostname, "public-keys": config.ssh_keys });
@@ -86,7 +87,7 @@ pub fn identity(state: &State, vm: &Vm, config: &v1::CloudInit) -> Result<SeedFi
 
 /// Lists the NICs for cloud-init to configure: the first NIC, and those on managed subnets. Waiting for DHCP on the
 /// other NICs could delay the boot.
-fn interfaces(state: &State, vm: &Vm, config: &v1::CloudInit) -> Result<Vec<Value>, Status> {
+fn interfaces(state: &State, vm: &Vm, config: &v1::CloudInit) -> Result<Vec<Value>, Error> {
     let mut fixed = static_subnet(config)?;
     let mut interfaces = Vec::new();
     for (index, (mac, nic)) in all_nics(vm).into_iter().enumerate() {
@@ -94,7 +95,7 @@ fn interfaces(state: &State, vm: &Vm, config: &v1::CloudInit) -> Result<Vec<Valu
         let overlay = network.and_then(|(name, network)| Some((name, network.overlay.as_ref()?)));
         let subnets = match (fixed.take(), overlay) {
             (Some(_), Some((name, _))) => {
-                return Err(Status::invalid_argument(format!(
+                return Err(Error::invalid(format!(
                     "network {name} gives each NIC a fixed address by DHCP; omit the static address"
                 )));
             }
@@ -110,7 +111,7 @@ fn interfaces(state: &State, vm: &Vm, config: &v1::CloudInit) -> Result<Vec<Valu
         interfaces.push(interface);
     }
     match fixed {
-        Some(_) => Err(Status::invalid_argument("a static address needs a NIC")),
+        Some(_) => Err(Error::invalid("a static address needs a NIC")),
         None => Ok(interfaces),
     }
 }
@@ -134,23 +135,23 @@ fn dhcp_ethernet(interface: &Value) -> (&str, Value) {
     (name, ethernet)
 }
 
-fn static_subnet(config: &v1::CloudInit) -> Result<Option<Value>, Status> {
+fn static_subnet(config: &v1::CloudInit) -> Result<Option<Value>, Error> {
     let v1::CloudInit { address, gateway, dns, .. } = config;
     if address.is_empty() {
         return if gateway.is_empty() && dns.is_empty() {
             Ok(None)
         } else {
-            Err(Status::invalid_argument("a gateway or DNS server needs a static address"))
+            Err(Error::invalid("a gateway or DNS server needs a static address"))
         };
     }
-    let cidr: Cidr = address.parse().map_err(Status::invalid_argument)?;
+    let cidr: Cidr = address.parse().map_err(Error::invalid)?;
     if !address.contains('/') {
         let text = format!("the address needs its prefix length, such as {address}/24");
-        return Err(Status::invalid_argument(text));
+        return Err(Error::invalid(text));
     }
     let mut others = dns.iter().chain(Some(gateway).filter(|gateway| !gateway.is_empty()));
     if let Some(bad) = others.find(|text| text.parse::<IpAddr>().is_err()) {
-        return Err(Status::invalid_argument(format!("`{}` is not an IP address", excerpt(bad))));
+        return Err(Error::invalid(format!("`{}` is not an IP address", excerpt(bad))));
     }
     let kind = if cidr.address().is_ipv4() { "static" } else { "static6" };
     let mut subnet = json!({ "type": kind, "address": cidr.to_string(), "dns_nameservers": dns });
@@ -160,7 +161,7 @@ fn static_subnet(config: &v1::CloudInit) -> Result<Option<Value>, Status> {
     Ok(Some(subnet))
 }
 
-fn check(config: &v1::CloudInit) -> Result<(), Status> {
+fn check(config: &v1::CloudInit) -> Result<(), Error> {
     let is_name = |text: &str, len_max: usize, more: &str| {
         let is_plain = |it: char| it.is_ascii_alphanumeric() || more.contains(it);
         text.len() <= len_max && !text.starts_with(['-', '.']) && text.chars().all(is_plain)
@@ -177,7 +178,7 @@ fn check(config: &v1::CloudInit) -> Result<(), Status> {
     } else {
         return Ok(());
     };
-    Err(Status::invalid_argument(problem))
+    Err(Error::invalid(problem))
 }
 
 #[cfg(test)]

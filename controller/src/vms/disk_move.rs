@@ -19,14 +19,19 @@ use bellwether_types::encryption::{KeyId, is_encrypted};
 use bellwether_types::text::excerpt;
 use bellwether_types::vm::LARGE_SECTOR_BYTES;
 use prost::Message;
-use tonic::Status;
 
-use crate::base::commit::refusal;
+use crate::base::commit::{refusal, require_catalog};
+use crate::base::controller::Controller;
+use crate::base::error::Error;
 use crate::base::rpc::BoxStream;
-use crate::scope::handler::AdminApi;
+use crate::scope::Requester;
+use crate::scope::lookup::find_vm;
 use crate::storage::move_records;
 use crate::storage::new_volumes::{self, Keying, NewVolumes, Target};
+use crate::storage::storages::checked_storage;
+use crate::tasks::job::run_task;
 use crate::tasks::{Begin, Job, Step, Task, job};
+use crate::vms::sharing::check_disk_unshared;
 
 const BYTES_PER_S_MIN: u64 = 1 << 20;
 /// The initial size of a target file. A VMM refuses to open an empty file, and sets the real length itself.
@@ -34,7 +39,7 @@ const PLACEHOLDER_BYTES: u64 = LARGE_SECTOR_BYTES;
 /// The length limit for the base of a volume's name. It leaves room for a suffix.
 const STEM_LEN_MAX: usize = 64;
 
-pub const MOVE_DISK: Job = job!(MoveDisk, AdminApi::move_disks);
+pub const MOVE_DISK: Job = job!(MoveDisk, move_disks);
 
 /// A checked request.
 struct Plan {
@@ -65,192 +70,188 @@ impl Plan {
     }
 }
 
-impl AdminApi {
-    pub async fn move_disk(
-        &self,
-        request: v1::MoveDiskRequest,
-    ) -> Result<BoxStream<v1::WorkProgress>, Status> {
-        self.run_task(&MOVE_DISK, &request).await
-    }
+pub async fn move_disk(
+    controller: &Arc<Controller>,
+    requester: &Requester,
+    request: v1::MoveDiskRequest,
+) -> Result<BoxStream<v1::WorkProgress>, Error> {
+    run_task(controller, requester, &MOVE_DISK, &request).await
+}
 
-    async fn move_disks(
-        &self,
-        mut request: v1::MoveDiskRequest,
-        task: &Arc<Task>,
-    ) -> Result<v1::WorkProgress, Status> {
-        self.require_catalog()?;
-        let vm = self.find_vm(&request.vm)?;
-        let mut done = v1::WorkProgress { vm_id: vm.id.to_string(), ..Default::default() };
-        // Check for a completed move first, because a disk that the request names by path has a different path after
-        // the move.
-        if let Some(notes) = task.recall::<v1::WorkProgress>(&moved_step(&request.disk)) {
-            return Ok(v1::WorkProgress { move_notes: notes.move_notes, ..done });
-        }
-        let (sources, notes) = select(&self.controller.state(), &vm, &request)?;
-        done.move_notes = notes;
-        let Some(first) = sources.first() else { return Ok(done) };
-        if !request.all {
-            request.disk.clone_from(first);
-        }
-        request.vm = vm.id.to_string();
-        done.move_notes.extend(self.controller.state().ceph_warning(&request.storage));
-        let plan = Plan { vm, sources, request };
-        done.move_notes.extend(plan.plain_copies(&self.controller.state()));
-        self.check_move(&plan).await?;
-        let mut new = NewVolumes::of_task(task);
-        let moved = match plan.vm.place.runner() {
-            Some(_) if task.is_resumed => Err(Status::failed_precondition(format!(
-                "VM {} was started while its disks were being copied; repeat the command",
-                plan.vm.spec.name
-            ))),
-            Some(_) => self.begin_move(&mut new, &plan, &mut done).await,
-            None => self.move_stopped(&mut new, &plan, task, &mut done).await,
-        };
-        new.settle(moved).await.map(|()| done)
+async fn move_disks(
+    controller: &Controller,
+    requester: &Requester,
+    mut request: v1::MoveDiskRequest,
+    task: &Arc<Task>,
+) -> Result<v1::WorkProgress, Error> {
+    require_catalog(controller)?;
+    let vm = find_vm(controller, &requester.scope, &request.vm)?;
+    let mut done = v1::WorkProgress { vm_id: vm.id.to_string(), ..Default::default() };
+    // Check for a completed move first, because a disk that the request names by path has a different path after
+    // the move.
+    if let Some(notes) = task.recall::<v1::WorkProgress>(&moved_step(&request.disk)) {
+        return Ok(v1::WorkProgress { move_notes: notes.move_notes, ..done });
     }
+    let (sources, notes) = select(&controller.state(), &vm, &request)?;
+    done.move_notes = notes;
+    let Some(first) = sources.first() else { return Ok(done) };
+    if !request.all {
+        request.disk.clone_from(first);
+    }
+    request.vm = vm.id.to_string();
+    done.move_notes.extend(controller.state().ceph_warning(&request.storage));
+    let plan = Plan { vm, sources, request };
+    done.move_notes.extend(plan.plain_copies(&controller.state()));
+    check_move(controller, &plan).await?;
+    let mut new = NewVolumes::of_task(task);
+    let moved = match plan.vm.place.runner() {
+        Some(_) if task.is_resumed => Err(Error::refused(format!(
+            "VM {} was started while its disks were being copied; repeat the command",
+            plan.vm.spec.name
+        ))),
+        Some(_) => begin_move(controller, requester, &mut new, &plan, &mut done).await,
+        None => move_stopped(controller, &mut new, &plan, task, &mut done).await,
+    };
+    new.settle(moved).await.map(|()| done)
+}
 
-    async fn check_move(&self, plan: &Plan) -> Result<(), Status> {
-        let Plan { vm, sources, request } = plan;
-        let storages = {
-            let state = self.controller.state();
-            let paths = Vec::from_iter(sources.iter().map(String::as_str));
-            state.check_disk_move(vm, &paths, request.keep_source).map_err(refusal)?;
-            match vm.place.runner().and_then(|runner| state.nodes.get(&runner.node)) {
-                Some(node) if !node.capabilities.contains(DISK_MOVE) => {
-                    return Err(Status::failed_precondition(format!(
-                        "node {} runs an older release, which cannot move the disk of a running VM; upgrade it, \
-                         or migrate or stop the VM",
-                        node.name
-                    )));
-                }
-                Some(_) => {}
-                None => state.check_stopped(vm).map_err(refusal)?,
+async fn check_move(controller: &Controller, plan: &Plan) -> Result<(), Error> {
+    let Plan { vm, sources, request } = plan;
+    let storages = {
+        let state = controller.state();
+        let paths = Vec::from_iter(sources.iter().map(String::as_str));
+        state.check_disk_move(vm, &paths, request.keep_source).map_err(refusal)?;
+        match vm.place.runner().and_then(|runner| state.nodes.get(&runner.node)) {
+            Some(node) if !node.capabilities.contains(DISK_MOVE) => {
+                return Err(Error::refused(format!(
+                    "node {} runs an older release, which cannot move the disk of a running VM; upgrade it, \
+                     or migrate or stop the VM",
+                    node.name
+                )));
             }
-            BTreeSet::from_iter(sources.iter().map(|source| plan.storage_for(&state, source)))
-        };
-        for storage in &storages {
-            self.check_reachable(vm, storage).await?;
+            Some(_) => {}
+            None => state.check_stopped(vm).map_err(refusal)?,
         }
-        for source in sources {
-            self.check_disk_unshared(vm, Path::new(source)).await?;
-        }
-        Ok(())
+        BTreeSet::from_iter(sources.iter().map(|source| plan.storage_for(&state, source)))
+    };
+    for storage in &storages {
+        check_reachable(controller, vm, storage).await?;
     }
+    for source in sources {
+        check_disk_unshared(controller, vm, Path::new(source)).await?;
+    }
+    Ok(())
+}
 
-    async fn check_reachable(&self, vm: &Vm, name: &str) -> Result<(), Status> {
-        let (storage, owners) = {
-            let state = self.controller.state();
-            let owners = vm.spec.possible_owners.iter().map(|node| state.node_name(*node));
-            (state.storage(name).map_err(refusal)?, Vec::from_iter(owners))
-        };
-        let checks = self.checked(name, &storage).await.checks;
-        let mut relevant =
-            checks.iter().filter(|it| owners.is_empty() || owners.contains(&it.node));
-        if let Some(v1::StorageCheck { node, problem }) = relevant.find(|it| !it.problem.is_empty())
-        {
-            return Err(Status::failed_precondition(format!(
-                "node {node} may have to run VM {}, but cannot use storage {name}: {problem}. Mount the storage \
-                 there, or restrict the VM's possible owners with `bell vm set`",
-                vm.spec.name
-            )));
-        }
-        Ok(())
+async fn check_reachable(controller: &Controller, vm: &Vm, name: &str) -> Result<(), Error> {
+    let (storage, owners) = {
+        let state = controller.state();
+        let owners = vm.spec.possible_owners.iter().map(|node| state.node_name(*node));
+        (state.storage(name).map_err(refusal)?, Vec::from_iter(owners))
+    };
+    let checks = checked_storage(controller, name, &storage).await.checks;
+    let mut relevant = checks.iter().filter(|it| owners.is_empty() || owners.contains(&it.node));
+    if let Some(v1::StorageCheck { node, problem }) = relevant.find(|it| !it.problem.is_empty()) {
+        return Err(Error::refused(format!(
+            "node {node} may have to run VM {}, but cannot use storage {name}: {problem}. Mount the storage \
+             there, or restrict the VM's possible owners with `bell vm set`",
+            vm.spec.name
+        )));
     }
+    Ok(())
+}
 
-    /// Records the volume that will replace a disk. The volume joins the VM's pool only when it has replaced the disk.
-    async fn add_target(
-        &self,
-        new: &mut NewVolumes,
-        plan @ Plan { vm, request, .. }: &Plan,
-        (source, role): (&str, &str),
-    ) -> Result<Target, Status> {
-        let managed = self.controller.state().volume_at(Path::new(source)).cloned();
-        let disk = vm.spec.disks.iter().find(|disk| disk.path == Path::new(source));
-        let kind = managed.as_ref().map(|it| it.kind).or(disk.map(VolumeKind::for_copy_of));
-        let name = managed.as_ref().map_or(&vm.spec.name, |it| &it.name);
-        let stem = String::from_iter(name.chars().take(STEM_LEN_MAX));
-        let name = format!("{stem}-{}", new_volumes::random_suffix());
-        let storage = plan.storage_for(&self.controller.state(), source);
-        let volume = new_volumes::volume(kind.unwrap_or(VolumeKind::Disk), &name, &storage, "");
-        // An encrypted disk keeps its key, which its checkpoints need.
-        let keying = KeyId::of(source)
-            .map_or(Keying::new_if(request.encrypt), |key| Keying::Same(Some(key)));
-        new.add_as((role, &stem), (volume, keying), Some(&vm.spec)).await
-    }
+/// Records the volume that will replace a disk. The volume joins the VM's pool only when it has replaced the disk.
+async fn add_target(
+    controller: &Controller,
+    new: &mut NewVolumes,
+    plan @ Plan { vm, request, .. }: &Plan,
+    (source, role): (&str, &str),
+) -> Result<Target, Error> {
+    let managed = controller.state().volume_at(Path::new(source)).cloned();
+    let disk = vm.spec.disks.iter().find(|disk| disk.path == Path::new(source));
+    let kind = managed.as_ref().map(|it| it.kind).or(disk.map(VolumeKind::for_copy_of));
+    let name = managed.as_ref().map_or(&vm.spec.name, |it| &it.name);
+    let stem = String::from_iter(name.chars().take(STEM_LEN_MAX));
+    let name = format!("{stem}-{}", new_volumes::random_suffix());
+    let storage = plan.storage_for(&controller.state(), source);
+    let volume = new_volumes::volume(kind.unwrap_or(VolumeKind::Disk), &name, &storage, "");
+    // An encrypted disk keeps its key, which its checkpoints need.
+    let keying =
+        KeyId::of(source).map_or(Keying::new_if(request.encrypt), |key| Keying::Same(Some(key)));
+    new.add_as((role, &stem), (volume, keying), Some(&vm.spec)).await
+}
 
-    async fn begin_move(
-        &self,
-        new: &mut NewVolumes,
-        plan: &Plan,
-        done: &mut v1::WorkProgress,
-    ) -> Result<(), Status> {
-        let mut disks = Vec::new();
-        for from in plan.sources.iter().cloned() {
-            let target =
-                self.add_target(new, plan, (&from, &format!("the mirror of {from}"))).await?;
-            let to = new.fill_for(&from, target, ("", PLACEHOLDER_BYTES), "").await?;
-            disks.push(Relocation { from, to });
-        }
-        for disk in &disks {
-            done.move_notes.extend(move_records::begin(&self.controller, plan.vm.id, disk).await?);
-        }
-        let v1::MoveDiskRequest { keep_source, bytes_per_s, .. } = plan.request;
-        let begin = DiskMoveChange::Begin {
-            vm: plan.vm.id,
-            disks,
-            keep_source,
-            bytes_per_s,
-            by: self.by.clone(),
-        };
-        if let Outcome::Task(task) =
-            new.commit(Step::result(done.clone()), Change::DiskMove(begin)).await?
-        {
-            done.move_task = task.0;
-        }
-        Ok(())
+async fn begin_move(
+    controller: &Controller,
+    requester: &Requester,
+    new: &mut NewVolumes,
+    plan: &Plan,
+    done: &mut v1::WorkProgress,
+) -> Result<(), Error> {
+    let mut disks = Vec::new();
+    for from in plan.sources.iter().cloned() {
+        let target =
+            add_target(controller, new, plan, (&from, &format!("the mirror of {from}"))).await?;
+        let to = new.fill_for(&from, target, ("", PLACEHOLDER_BYTES), "").await?;
+        disks.push(Relocation { from, to });
     }
+    for disk in &disks {
+        done.move_notes.extend(move_records::begin(controller, plan.vm.id, disk).await?);
+    }
+    let v1::MoveDiskRequest { keep_source, bytes_per_s, .. } = plan.request;
+    let begin = DiskMoveChange::Begin {
+        vm: plan.vm.id,
+        disks,
+        keep_source,
+        bytes_per_s,
+        by: requester.by.clone(),
+    };
+    if let Outcome::Task(task) =
+        new.commit(Step::result(done.clone()), Change::DiskMove(begin)).await?
+    {
+        done.move_task = task.0;
+    }
+    Ok(())
+}
 
-    async fn move_stopped(
-        &self,
-        new: &mut NewVolumes,
-        plan: &Plan,
-        task: &Task,
-        done: &mut v1::WorkProgress,
-    ) -> Result<(), Status> {
-        let v1::MoveDiskRequest { keep_source, bytes_per_s, .. } = plan.request;
-        let (vm, mut epoch) = (plan.vm.id, plan.vm.epoch);
-        task.begin(Begin {
-            subject: format!("disk move of VM {}", plan.vm.spec.name),
-            pool: plan.vm.profile.pool.clone(),
-            targets: vec![work::Target::Vm(vm)],
-            request: plan.request.encode_to_vec(),
-        })
-        .await?;
-        new.bytes_per_s = bytes_per_s;
-        for from in &plan.sources {
-            let target =
-                self.add_target(new, plan, (from, &format!("{from} at epoch {}", epoch.0))).await?;
-            crate::storage::thin::make_full(&self.controller, Some(task), &plan.vm, |it| {
-                it == from
-            })
-            .await?;
-            let step = new_volumes::copying(&self.controller, from);
-            let to = new.fill(target, (from, 0), &step).await?;
-            let bytes = new.finished.get(&to).copied().unwrap_or_default();
-            let disk = Relocation { from: from.clone(), to };
-            done.move_notes.extend(move_records::begin(&self.controller, vm, &disk).await?);
-            let was_managed = self.controller.state().catalog.volumes.contains_key(from);
-            let copied =
-                DiskMoveChange::Copied { vm, epoch, disk: disk.clone(), bytes, keep_source };
-            task.commit(Step::new(moved_step(from), &*done), Change::DiskMove(copied)).await?;
-            move_records::confirm(&self.controller, vm, &disk).await;
-            // The commit has incremented the epoch.
-            epoch = epoch.next();
-            let state = self.controller.state();
-            done.move_notes.push(state.describe_disk_move(&state.vm_name(vm), &disk, was_managed));
-        }
-        Ok(())
+async fn move_stopped(
+    controller: &Controller,
+    new: &mut NewVolumes,
+    plan: &Plan,
+    task: &Task,
+    done: &mut v1::WorkProgress,
+) -> Result<(), Error> {
+    let v1::MoveDiskRequest { keep_source, bytes_per_s, .. } = plan.request;
+    let (vm, mut epoch) = (plan.vm.id, plan.vm.epoch);
+    task.begin(Begin {
+        subject: format!("disk move of VM {}", plan.vm.spec.name),
+        pool: plan.vm.profile.pool.clone(),
+        targets: vec![work::Target::Vm(vm)],
+        request: plan.request.encode_to_vec(),
+    })
+    .await?;
+    new.bytes_per_s = bytes_per_s;
+    for from in &plan.sources {
+        let target =
+            add_target(controller, new, plan, (from, &format!("{from} at epoch {}", epoch.0)))
+                .await?;
+        crate::storage::thin::make_full(controller, Some(task), &plan.vm, |it| it == from).await?;
+        let step = new_volumes::copying(controller, from);
+        let to = new.fill(target, (from, 0), &step).await?;
+        let bytes = new.finished.get(&to).copied().unwrap_or_default();
+        let disk = Relocation { from: from.clone(), to };
+        done.move_notes.extend(move_records::begin(controller, vm, &disk).await?);
+        let was_managed = controller.state().catalog.volumes.contains_key(from);
+        let copied = DiskMoveChange::Copied { vm, epoch, disk: disk.clone(), bytes, keep_source };
+        task.commit(Step::new(moved_step(from), &*done), Change::DiskMove(copied)).await?;
+        move_records::confirm(controller, vm, &disk).await;
+        // The commit has incremented the epoch.
+        epoch = epoch.next();
+        let state = controller.state();
+        done.move_notes.push(state.describe_disk_move(&state.vm_name(vm), &disk, was_managed));
     }
+    Ok(())
 }
 
 fn moved_step(disk: &str) -> String {
@@ -262,13 +263,13 @@ fn select(
     state: &State,
     vm: &Vm,
     request: &v1::MoveDiskRequest,
-) -> Result<(Vec<String>, Vec<String>), Status> {
+) -> Result<(Vec<String>, Vec<String>), Error> {
     let v1::MoveDiskRequest { disk: wanted, all, storage, bytes_per_s, encrypt, .. } = request;
     if *all != wanted.is_empty() {
-        return Err(Status::invalid_argument("give either one disk or `all`"));
+        return Err(Error::invalid("give either one disk or `all`"));
     }
     if (1..BYTES_PER_S_MIN).contains(bytes_per_s) {
-        return Err(Status::invalid_argument("the bandwidth limit must be at least 1M (1 MiB/s)"));
+        return Err(Error::invalid("the bandwidth limit must be at least 1M (1 MiB/s)"));
     }
     let stays = *encrypt && storage.is_empty();
     let root = if stays { None } else { Some(state.storage(storage).map_err(refusal)?.path) };
@@ -294,7 +295,7 @@ fn select(
         }
     }
     if !*all && sources.is_empty() && notes.is_empty() {
-        return Err(Status::not_found(format!(
+        return Err(Error::not_found(format!(
             "VM {0} has no disk `{1}`; `bell vm show {0}` shows its disks",
             vm.spec.name,
             excerpt(wanted)

@@ -16,11 +16,11 @@ use bellwether_types::capability::GUEST_SERVICES;
 use bellwether_types::text::shorten;
 use bellwether_types::{Epoch, NodeId, RestartPolicy, VmId};
 use sha2::{Digest, Sha256};
-use tonic::Status;
 
 use crate::base::agents::{self, within};
 use crate::base::commit::commit;
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 use crate::base::jobs::BackgroundJobs;
 use crate::base::links::Use;
 
@@ -78,13 +78,13 @@ fn nodes_with_guests(controller: &Controller) -> Vec<NodeId> {
     nodes.filter(|node| state.vms_of(*node).next().is_some()).collect()
 }
 
-async fn sync(controller: &Controller, id: NodeId, only: Option<VmId>) -> Result<(), Status> {
+async fn sync(controller: &Controller, id: NodeId, only: Option<VmId>) -> Result<(), Error> {
     let (channel, guests) = {
         let (state, now) = (controller.state(), controller.clock.now_ms());
         let Some(node) = state.nodes.get(&id) else { return Ok(()) };
         let vms = state.vms_of(id).filter(|vm| only.is_none_or(|only| only == vm.id));
         let guests: Vec<_> = vms.filter_map(|vm| settings(&state, vm, now)).collect();
-        (controller.links.host(node, Use::Bulk).map_err(Status::unavailable)?, guests)
+        (controller.links.host(node, Use::Bulk).map_err(Error::unavailable)?, guests)
     };
     let mut client = HostGuestsClient::new(channel);
     for batch in guests.chunks(VMS_PER_CALL) {

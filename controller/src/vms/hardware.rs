@@ -6,8 +6,8 @@ use bellwether_core::{HardwareChange, State};
 use bellwether_proto::{cpu_model, machine_revision, v1};
 use bellwether_types::Arbiter;
 use bellwether_types::vm::{DiskSpec, Firmware, Hardware, LARGE_SECTOR_BYTES, NicSpec, Spec};
-use tonic::Status;
 
+use crate::base::error::Error;
 use crate::network::service::address;
 
 /// The most device changes in one request. It is more than any VM needs, and bounds the cost of checking each change
@@ -15,12 +15,12 @@ use crate::network::service::address;
 const DEVICE_CHANGES_MAX: usize = 128;
 
 /// The changes in the order in which they are applied: removals first, to free slots for additions.
-pub fn changes(wanted: v1::HardwareChanges) -> Result<Vec<HardwareChange>, Status> {
+pub fn changes(wanted: v1::HardwareChanges) -> Result<Vec<HardwareChange>, Error> {
     use HardwareChange as To;
     let disks = wanted.remove_disks.len() + wanted.set_disks.len() + wanted.add_disks.len();
     let nics = wanted.remove_nics.len() + wanted.set_nics.len() + wanted.add_nics.len();
     if disks + nics > DEVICE_CHANGES_MAX {
-        return Err(Status::invalid_argument(format!(
+        return Err(Error::invalid(format!(
             "one request can change at most {DEVICE_CHANGES_MAX} disks and NICs"
         )));
     }
@@ -53,7 +53,7 @@ pub fn changes(wanted: v1::HardwareChanges) -> Result<Vec<HardwareChange>, Statu
 }
 
 /// The changes to the machine type, and to the settings of `pc-1`.
-fn pc_changes(wanted: &v1::HardwareChanges) -> Result<[Option<HardwareChange>; 9], Status> {
+fn pc_changes(wanted: &v1::HardwareChanges) -> Result<[Option<HardwareChange>; 9], Error> {
     use HardwareChange as To;
     let Hardware { machine, firmware, display, boot_order, .. } =
         Hardware::try_from(v1::Hardware {
@@ -80,26 +80,26 @@ fn pc_changes(wanted: &v1::HardwareChanges) -> Result<[Option<HardwareChange>; 9
 
 fn each<T>(
     items: Vec<T>,
-    change: impl Fn(T) -> Result<HardwareChange, Status>,
-) -> Result<Vec<HardwareChange>, Status> {
+    change: impl Fn(T) -> Result<HardwareChange, Error>,
+) -> Result<Vec<HardwareChange>, Error> {
     items.into_iter().map(change).collect()
 }
 
 /// Parses an arbiter's name. An empty string gives `None`.
-pub fn arbiter(word: &str) -> Result<Option<Arbiter>, Status> {
+pub fn arbiter(word: &str) -> Result<Option<Arbiter>, Error> {
     if word.is_empty() {
         return Ok(None);
     }
-    Arbiter::from_word(word).map(Some).ok_or_else(|| {
-        Status::invalid_argument(format!("unknown arbiter `{word}`; give storage or lease"))
-    })
+    Arbiter::from_word(word)
+        .map(Some)
+        .ok_or_else(|| Error::invalid(format!("unknown arbiter `{word}`; give storage or lease")))
 }
 
-pub fn check_keeps_firmware(spec: &Spec) -> Result<(), Status> {
+pub fn check_keeps_firmware(spec: &Spec) -> Result<(), Error> {
     if spec.is_revised() && spec.options.hardware.firmware == Firmware::Uefi {
         return Ok(());
     }
-    Err(Status::failed_precondition(format!(
+    Err(Error::refused(format!(
         "VM {} keeps no firmware, and always boots its node's; omit --update-firmware",
         spec.name
     )))
@@ -115,13 +115,13 @@ pub fn recall_sector_sizes(state: &State, disks: &mut [v1::Disk]) {
 }
 
 /// Refuses new options for a disk if they name another sector size than it has.
-pub fn check_sector_size(spec: &Spec, disk: &v1::Disk) -> Result<(), Status> {
+pub fn check_sector_size(spec: &Spec, disk: &v1::Disk) -> Result<(), Error> {
     if disk.sector_bytes == 0
         || disk.has_large_sectors()? == spec.has_large_sectors(disk.path.as_ref())
     {
         return Ok(());
     }
-    Err(Status::failed_precondition(format!(
+    Err(Error::refused(format!(
         "the partitions on {} depend on its sector size; to change that anyway, remove the disk and add it again with sector-size=",
         disk.path
     )))

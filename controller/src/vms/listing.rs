@@ -5,116 +5,140 @@
 
 use std::collections::{BTreeMap, BinaryHeap};
 use std::fmt::Write;
+use std::sync::Arc;
 
 use bellwether_core::{State, Vm};
 use bellwether_proto::v1;
 use bellwether_types::text::excerpt;
 use bellwether_types::{Epoch, NodeId, VmId, VmState};
-use tonic::Status;
 
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 use crate::base::inventory::Known;
 use crate::base::view;
-use crate::scope::handler::AdminApi;
-use crate::scope::listing::{COMPLETE_LISTS, PAGES};
+use crate::scope::listing::{COMPLETE_LISTS, PAGES, run_listing, scan};
+use crate::scope::lookup::find_node;
+use crate::scope::{Requester, Scope};
+use crate::vms::profile::describe_vm;
 
 const PAGE_SIZE_MAX: u32 = 1_000;
 const SEARCH_BYTES_MAX: usize = 256;
 const TAGS_MAX: usize = 64;
-impl AdminApi {
-    pub async fn list_vms(&self, _: v1::ListVmsRequest) -> Result<v1::ListVmsReply, Status> {
-        self.listing(&COMPLETE_LISTS, |api| {
-            let mut ids = Vec::new();
-            api.scan(|_, chunk| ids.extend(chunk.iter().map(|vm| vm.id)));
-            v1::ListVmsReply { vms: api.describe_each(ids) }
-        })
-        .await
-    }
+pub async fn list_vms(
+    controller: &Arc<Controller>,
+    requester: &Requester,
+    _: v1::ListVmsRequest,
+) -> Result<v1::ListVmsReply, Error> {
+    run_listing(controller, &requester.scope, &COMPLETE_LISTS, |controller, scope| {
+        let mut ids = Vec::new();
+        scan(controller, scope, |_, chunk| ids.extend(chunk.iter().map(|vm| vm.id)));
+        v1::ListVmsReply { vms: describe_each(controller, scope, ids) }
+    })
+    .await
+}
 
-    /// Returns one page of matching VMs. The page token is the name of the previous page's last VM, so changes between
-    /// two requests cause no other VM to be skipped.
-    pub async fn find_vms(&self, request: v1::FindVmsRequest) -> Result<v1::FindVmsReply, Status> {
-        let filter = self.filter(&request)?;
-        let size = match request.page_size {
-            0 => PAGE_SIZE_MAX,
-            size => size.min(PAGE_SIZE_MAX),
-        };
-        self.listing(&PAGES, move |api| api.page(filter, &request.page_token, size as usize)).await
-    }
+/// Returns one page of matching VMs. The page token is the name of the previous page's last VM, so changes between
+/// two requests cause no other VM to be skipped.
+pub async fn find_vms(
+    controller: &Arc<Controller>,
+    requester: &Requester,
+    request: v1::FindVmsRequest,
+) -> Result<v1::FindVmsReply, Error> {
+    let filter = filter_of(controller, &requester.scope, &request)?;
+    let size = match request.page_size {
+        0 => PAGE_SIZE_MAX,
+        size => size.min(PAGE_SIZE_MAX),
+    };
+    run_listing(controller, &requester.scope, &PAGES, move |controller, scope| {
+        page_of(controller, scope, filter, &request.page_token, size as usize)
+    })
+    .await
+}
 
-    /// Describes the VMs with these IDs. It skips any VM that has been deleted, or has left the caller's pools, since
-    /// the IDs were collected.
-    fn describe_each(&self, ids: impl IntoIterator<Item = VmId>) -> Vec<v1::Vm> {
-        let describe = |id: VmId| {
-            let state = self.controller.state();
-            let vm = state.vms.get(&id).filter(|vm| self.scope.sees(&vm.profile.pool))?;
-            Some(self.describe(&state, vm))
-        };
-        ids.into_iter().filter_map(describe).collect()
-    }
+/// Describes the VMs with these IDs. It skips any VM that has been deleted, or has left the caller's pools, since
+/// the IDs were collected.
+fn describe_each(
+    controller: &Controller,
+    scope: &Scope,
+    ids: impl IntoIterator<Item = VmId>,
+) -> Vec<v1::Vm> {
+    let describe = |id: VmId| {
+        let state = controller.state();
+        let vm = state.vms.get(&id).filter(|vm| scope.sees(&vm.profile.pool))?;
+        Some(describe_vm(controller, scope, &state, vm))
+    };
+    ids.into_iter().filter_map(describe).collect()
+}
 
-    fn filter(&self, request: &v1::FindVmsRequest) -> Result<Filter, Status> {
-        let v1::FindVmsRequest { tags, node, state, search, pool, .. } = request.clone();
-        if search.len() > SEARCH_BYTES_MAX || tags.len() > TAGS_MAX {
-            return Err(Status::invalid_argument(format!(
-                "give at most {SEARCH_BYTES_MAX} bytes to search for, and at most {TAGS_MAX} tags"
-            )));
+fn filter_of(
+    controller: &Controller,
+    scope: &Scope,
+    request: &v1::FindVmsRequest,
+) -> Result<Filter, Error> {
+    let v1::FindVmsRequest { tags, node, state, search, pool, .. } = request.clone();
+    if search.len() > SEARCH_BYTES_MAX || tags.len() > TAGS_MAX {
+        return Err(Error::invalid(format!(
+            "give at most {SEARCH_BYTES_MAX} bytes to search for, and at most {TAGS_MAX} tags"
+        )));
+    }
+    let wanted = VmState::from_word(&state);
+    if wanted.is_none() && !state.is_empty() {
+        return Err(Error::invalid(format!(
+            "`{}` is not the state of a VM; give one such as running, stopped, paused or saved",
+            excerpt(&state)
+        )));
+    }
+    if !pool.is_empty() {
+        scope.find_pool(&controller.state(), &pool)?;
+    }
+    let node = match node.as_str() {
+        "" => None,
+        name if scope.sees_nodes() => Some(find_node(controller, name)?.id),
+        _ => {
+            return Err(Error::denied(
+                "selecting VMs by node needs the permission cluster.view; leave the node out",
+            ));
         }
-        let wanted = VmState::from_word(&state);
-        if wanted.is_none() && !state.is_empty() {
-            return Err(Status::invalid_argument(format!(
-                "`{}` is not the state of a VM; give one such as running, stopped, paused or saved",
-                excerpt(&state)
-            )));
-        }
-        if !pool.is_empty() {
-            self.scope.find_pool(&self.controller.state(), &pool)?;
-        }
-        let node = match node.as_str() {
-            "" => None,
-            name if self.scope.sees_nodes() => Some(self.find_node(name)?.id),
-            _ => {
-                return Err(Status::permission_denied(
-                    "selecting VMs by node needs the permission cluster.view; leave the node out",
-                ));
+    };
+    Ok(Filter { tags, pool, node, state: wanted, search: Search::new(&search) })
+}
+
+/// Builds one page in a single pass over all VMs. The pass counts all matches, and keeps the first `size` of those
+/// whose names sort after `token`.
+fn page_of(
+    controller: &Controller,
+    scope: &Scope,
+    mut filter: Filter,
+    token: &str,
+    size: usize,
+) -> v1::FindVmsReply {
+    let reports = filter.state.map(|_| Reports::of(controller)).unwrap_or_default();
+    // Keep one VM more than fits on a page, to know whether another page follows. The name that sorts last is at
+    // the top of the heap.
+    let (mut first, mut total) = (BinaryHeap::<(String, VmId)>::new(), 0);
+    scan(controller, scope, |state, chunk| {
+        let known = filter.search.may_be_address.then(|| controller.inventory.lock());
+        for vm in chunk.iter().filter(|vm| filter.matches(state, &reports, known.as_deref(), vm)) {
+            total += 1;
+            let name = vm.spec.name.as_str();
+            let is_beyond =
+                first.len() > size && first.peek().is_some_and(|(last, _)| last.as_str() < name);
+            if name > token && !is_beyond {
+                first.push((name.to_owned(), vm.id));
             }
-        };
-        Ok(Filter { tags, pool, node, state: wanted, search: Search::new(&search) })
-    }
-
-    /// Builds one page in a single pass over all VMs. The pass counts all matches, and keeps the first `size` of those
-    /// whose names sort after `token`.
-    fn page(&self, mut filter: Filter, token: &str, size: usize) -> v1::FindVmsReply {
-        let reports = filter.state.map(|_| Reports::of(&self.controller)).unwrap_or_default();
-        // Keep one VM more than fits on a page, to know whether another page follows. The name that sorts last is at
-        // the top of the heap.
-        let (mut first, mut total) = (BinaryHeap::<(String, VmId)>::new(), 0);
-        self.scan(|state, chunk| {
-            let known = filter.search.may_be_address.then(|| self.controller.inventory.lock());
-            for vm in
-                chunk.iter().filter(|vm| filter.matches(state, &reports, known.as_deref(), vm))
-            {
-                total += 1;
-                let name = vm.spec.name.as_str();
-                let is_beyond = first.len() > size
-                    && first.peek().is_some_and(|(last, _)| last.as_str() < name);
-                if name > token && !is_beyond {
-                    first.push((name.to_owned(), vm.id));
-                }
-                if first.len() > size + 1 {
-                    first.pop();
-                }
+            if first.len() > size + 1 {
+                first.pop();
             }
-        });
-        let has_more = first.len() > size;
-        let mut page = first.into_sorted_vec();
-        page.truncate(size);
-        let last = page.last().filter(|_| has_more).map(|(name, _)| name.clone());
-        v1::FindVmsReply {
-            vms: self.describe_each(page.into_iter().map(|(_, id)| id)),
-            next_page_token: last.unwrap_or_default(),
-            total: if token.is_empty() { total } else { 0 },
         }
+    });
+    let has_more = first.len() > size;
+    let mut page = first.into_sorted_vec();
+    page.truncate(size);
+    let last = page.last().filter(|_| has_more).map(|(name, _)| name.clone());
+    v1::FindVmsReply {
+        vms: describe_each(controller, scope, page.into_iter().map(|(_, id)| id)),
+        next_page_token: last.unwrap_or_default(),
+        total: if token.is_empty() { total } else { 0 },
     }
 }
 

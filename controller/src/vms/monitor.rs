@@ -2,7 +2,8 @@
 
 use bellwether_core::vm::monitor::Monitor;
 use bellwether_proto::v1;
-use tonic::Status;
+
+use crate::base::error::Error;
 
 pub fn message(monitor: &Monitor) -> v1::ApplicationMonitor {
     v1::ApplicationMonitor {
@@ -16,11 +17,9 @@ pub fn message(monitor: &Monitor) -> v1::ApplicationMonitor {
 }
 
 /// Applies the fields that are set to `old`, or to the defaults.
-pub fn merged(old: Option<&Monitor>, new: v1::ApplicationMonitor) -> Result<Monitor, Status> {
+pub fn merged(old: Option<&Monitor>, new: v1::ApplicationMonitor) -> Result<Monitor, Error> {
     if old.is_none() && new.command.is_none() {
-        return Err(Status::invalid_argument(
-            "the VM has no monitor yet; give its command with --monitor",
-        ));
+        return Err(Error::invalid("the VM has no monitor yet; give its command with --monitor"));
     }
     let old = old.cloned().unwrap_or_default();
     Ok(Monitor {

@@ -3,7 +3,8 @@
 use bellwether_proto::v1;
 use bellwether_types::text::excerpt;
 use bellwether_types::vm::{Os, Revision, Spec};
-use tonic::Status;
+
+use crate::base::error::Error;
 
 /// Whether the VM that [`completed`] returns has the Hyper-V enlightenments.
 pub fn has_hyperv(message: &v1::VmSpec, os: &str) -> bool {
@@ -13,9 +14,9 @@ pub fn has_hyperv(message: &v1::VmSpec, os: &str) -> bool {
     }
 }
 
-pub fn completed(mut message: v1::VmSpec, os: &str, newest: Revision) -> Result<Spec, Status> {
+pub fn completed(mut message: v1::VmSpec, os: &str, newest: Revision) -> Result<Spec, Error> {
     let unknown = || {
-        Status::invalid_argument(format!(
+        Error::invalid(format!(
             "unknown operating system `{}`; give windows, linux or other",
             excerpt(os)
         ))

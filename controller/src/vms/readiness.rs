@@ -4,7 +4,6 @@
 //! background, and pauses long enough to use only a small share of one CPU. The tests are rate-limited too.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 use std::time::Duration;
 
 use bellwether_core::command::Change;
@@ -12,11 +11,12 @@ use bellwether_core::readiness::{Host, NodeLossPlan, Probe, ProbeResult, Readine
 use bellwether_core::{Outcome, State, Vm};
 use bellwether_types::NodeId;
 use futures::{StreamExt, stream};
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::base::agents;
 use crate::base::controller::Controller;
 use crate::base::pace::{Changes, with_cpu_time};
-use crate::base::{agents, lock};
 use crate::network::nodes;
 
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -127,7 +127,7 @@ async fn visit_all_paced(controller: &Controller) {
     }
     let obsolete = {
         let state = controller.state();
-        lock(&controller.part::<Readiness>().survey).prune(&state, controller.clock.now_ms());
+        controller.part::<Readiness>().survey.lock().prune(&state, controller.clock.now_ms());
         state.obsolete_findings()
     };
     if let Some(change) = obsolete {
@@ -140,7 +140,7 @@ async fn visit_all_paced(controller: &Controller) {
 async fn visit(controller: &Controller, node: NodeId, since: u64) -> Duration {
     let _turn = controller.part::<Readiness>().surveying.lock().await;
     let (mut rest, changes) =
-        (Duration::ZERO, lock(&controller.part::<Readiness>().survey).changes());
+        (Duration::ZERO, controller.part::<Readiness>().survey.lock().changes());
     for _ in 0..PLANS_MAX {
         let (visit, cost) = with_cpu_time(|| plan(controller, node, since));
         rest += cost * SLEEP_FACTOR + SLEEP_PER_PROBE * visit.probes.len() as u32;
@@ -148,14 +148,14 @@ async fn visit(controller: &Controller, node: NodeId, since: u64) -> Duration {
         let results = probes.buffer_unordered(PROBES_AT_ONCE).collect().await;
         let change = {
             let state = controller.state();
-            lock(&controller.part::<Readiness>().survey).record(&state, visit, &results)
+            controller.part::<Readiness>().survey.lock().record(&state, visit, &results)
         };
         let Some(change) = change else { break };
         if !commit(controller, change).await {
             break;
         }
     }
-    if lock(&controller.part::<Readiness>().survey).changes() != changes {
+    if controller.part::<Readiness>().survey.lock().changes() != changes {
         controller.note_volatile_change();
     }
     rest
@@ -165,7 +165,7 @@ fn plan(controller: &Controller, node: NodeId, since: u64) -> NodeLossPlan {
     let (state, now) = (controller.state(), controller.clock.now_ms());
     let host = host(controller, &state, node);
     let mut visit = NodeLossPlan::plan(&state, &controller.observed(), node, host);
-    lock(&controller.part::<Readiness>().survey).add_probes(&state, &mut visit, since, now);
+    controller.part::<Readiness>().survey.lock().add_probes(&state, &mut visit, since, now);
     visit
 }
 
@@ -194,17 +194,17 @@ pub async fn test_start(controller: &Controller, node: NodeId, vm: &Vm) -> Probe
         node.clone()
     };
     let begun = Instant::now();
-    if lock(&controller.part::<Readiness>().hung_tests).is_paused(node.id, begun) {
+    if controller.part::<Readiness>().hung_tests.lock().is_paused(node.id, begun) {
         let why = "many of its tests have timed out; check its storage mounts";
         return ProbeResult::Unanswered(why.into());
     }
     let answer = agents::test_start(controller, &node, &vm.spec).await;
     if answer.is_ok() && begun.elapsed() >= HUNG_AFTER {
-        lock(&controller.part::<Readiness>().hung_tests).note(node.id, Instant::now());
+        controller.part::<Readiness>().hung_tests.lock().note(node.id, Instant::now());
     }
     let reply = match answer {
         Ok(reply) => reply,
-        Err(status) => return ProbeResult::Unanswered(status.message().to_owned()),
+        Err(error) => return ProbeResult::Unanswered(error.message().to_owned()),
     };
     if let Some(problem) = reply.problems.first() {
         let label = format!("VM {}: ", vm.spec.name);

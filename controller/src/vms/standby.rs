@@ -5,35 +5,37 @@ use bellwether_core::standby::{self, Condition, FaultTolerance};
 use bellwether_core::{State, Vm};
 use bellwether_proto::v1;
 use bellwether_proto::v1::standbys_server::Standbys;
-use tonic::Status;
 
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 use crate::network::nodes::check_last_status;
-use crate::scope::handler::{AdminApi, serve_scoped};
+use crate::scope::Requester;
+use crate::scope::handler::serve_scoped;
+use crate::scope::lookup::find_vm;
+use crate::vms::migration_plan::sample;
 
 serve_scoped! {
-    impl Standbys for AdminApi {
-        fn plan_standby(v1::VmRequest) -> v1::StandbyPlan;
+    service Standbys {
+        fn plan_standby(v1::VmRequest) -> v1::StandbyPlan = plan_standby;
     }
 }
 
 /// Parses the setting. An empty word means off.
-pub fn setting(word: &str) -> Result<FaultTolerance, Status> {
+pub fn setting(word: &str) -> Result<FaultTolerance, Error> {
     let parsed = FaultTolerance::from_word(word).or(word.is_empty().then_some(FaultTolerance::Off));
     parsed.ok_or_else(|| {
         let word = bellwether_types::text::shorten(word, 40);
-        Status::invalid_argument(format!("fault_tolerance is `{word}`; use off, slow-down or drop"))
+        Error::invalid(format!("fault_tolerance is `{word}`; use off, slow-down or drop"))
     })
 }
 
 /// Parses a new setting, and checks that the VM can have it. `None` if it is off and stays off.
-pub fn checked_setting(vm: &Vm, word: &str) -> Result<Option<FaultTolerance>, Status> {
+pub fn checked_setting(vm: &Vm, word: &str) -> Result<Option<FaultTolerance>, Error> {
     let new = setting(word)?;
     match standby::obstacle(vm).filter(|_| new.is_on()) {
-        Some(why) => Err(Status::failed_precondition(format!(
-            "VM {} cannot have a standby: {why}",
-            vm.spec.name
-        ))),
+        Some(why) => {
+            Err(Error::refused(format!("VM {} cannot have a standby: {why}", vm.spec.name)))
+        }
         None => Ok((new.is_on() || vm.profile.fault_tolerance.is_on()).then_some(new)),
     }
 }
@@ -72,37 +74,39 @@ pub fn describe(controller: &Controller, state: &State, vm: &Vm) -> Option<v1::S
     })
 }
 
-impl AdminApi {
-    async fn plan_standby(&self, request: v1::VmRequest) -> Result<v1::StandbyPlan, Status> {
-        let vm = self.find_vm(&request.vm)?;
-        let state = self.controller.state_to_keep();
-        let condition = state.standby_condition(&self.controller.observed(), &vm);
-        let (choice, rate) = match condition {
-            // The primary measures its link all the time, and refuses a sample.
-            Condition::Ready(node, report) => (
-                Ok((node, "it is there already".into())),
-                (report.latency_us > 0).then_some(report.bytes_per_s),
-            ),
-            _ => {
-                let choice = standby::choose(&state, &vm).map(|it| (it.node, it.to_string()));
-                (choice, self.sample(&vm).await.map(|it| it.bytes_per_s))
-            }
-        };
-        let (node, why) = match choice {
-            Ok((node, why)) => (state.node_name(node), why),
-            Err(why) => (String::new(), why),
-        };
-        let cost = rate.map(|bytes_per_s| {
-            let standby::Cost { link_bytes_per_s, latency_us, slowdown_percent } =
-                standby::estimate(bytes_per_s);
-            v1::StandbyCost { bytes_per_s, link_bytes_per_s, latency_us, slowdown_percent }
-        });
-        Ok(v1::StandbyPlan {
-            vm: vm.spec.name.clone(),
-            node,
-            why,
-            memory_mib: vm.spec.memory_mib,
-            cost,
-        })
-    }
+async fn plan_standby(
+    controller: &Controller,
+    requester: &Requester,
+    request: v1::VmRequest,
+) -> Result<v1::StandbyPlan, Error> {
+    let vm = find_vm(controller, &requester.scope, &request.vm)?;
+    let state = controller.state_to_keep();
+    let condition = state.standby_condition(&controller.observed(), &vm);
+    let (choice, rate) = match condition {
+        // The primary measures its link all the time, and refuses a sample.
+        Condition::Ready(node, report) => (
+            Ok((node, "it is there already".into())),
+            (report.latency_us > 0).then_some(report.bytes_per_s),
+        ),
+        _ => {
+            let choice = standby::choose(&state, &vm).map(|it| (it.node, it.to_string()));
+            (choice, sample(controller, &vm).await.map(|it| it.bytes_per_s))
+        }
+    };
+    let (node, why) = match choice {
+        Ok((node, why)) => (state.node_name(node), why),
+        Err(why) => (String::new(), why),
+    };
+    let cost = rate.map(|bytes_per_s| {
+        let standby::Cost { link_bytes_per_s, latency_us, slowdown_percent } =
+            standby::estimate(bytes_per_s);
+        v1::StandbyCost { bytes_per_s, link_bytes_per_s, latency_us, slowdown_percent }
+    });
+    Ok(v1::StandbyPlan {
+        vm: vm.spec.name.clone(),
+        node,
+        why,
+        memory_mib: vm.spec.memory_mib,
+        cost,
+    })
 }

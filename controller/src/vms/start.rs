@@ -9,13 +9,17 @@ use bellwether_proto::v1;
 use bellwether_types::{TaskId, VmId};
 use futures::future::BoxFuture;
 use prost::Message;
-use tonic::Status;
 
-use crate::base::commit::{refusal, until};
-use crate::scope::handler::AdminApi;
+use crate::base::commit::{refusal, require_tasks, until};
+use crate::base::controller::Controller;
+use crate::base::error::Error;
+use crate::scope::lookup::find_vm;
+use crate::scope::{Requester, Scope};
+use crate::tasks::job::spawn_job;
 use crate::tasks::{Begin, Job, Step, Task, job};
+use crate::vms::lifecycle::{task_change, vm_reply};
 
-pub const REBOOT: Job = job!(Reboot, AdminApi::stop_and_start);
+pub const REBOOT: Job = job!(Reboot, stop_and_start);
 
 const CREATED: &str = "created";
 
@@ -25,17 +29,17 @@ pub fn created(done: &v1::WorkProgress, start: bool) -> Step {
 }
 
 /// Waits until a VM's task has ended. Meanwhile `work`, the enclosing task, reports `step` as its progress.
-pub async fn await_vm_task(work: &Task, id: TaskId, step: &str) -> Result<(), Status> {
+pub async fn await_vm_task(work: &Task, id: TaskId, step: &str) -> Result<(), Error> {
     work.progress.step(step);
     let outcome =
         |state: &State| state.tasks.get(&id).map_or(Some(Ok(())), |it| it.outcome.clone());
     let outcome = until(&work.controller, outcome).await?;
-    outcome.map_err(|error| Status::failed_precondition(format!("{step} failed: {error}")))
+    outcome.map_err(|error| Error::refused(format!("{step} failed: {error}")))
 }
 
 /// Waits while a new VM's disks are filled from their images, so that the caller can then back it up or clone it. Returns a
 /// note if they stay incomplete.
-async fn await_filled(task: &Task, vm: &str) -> Result<Option<String>, Status> {
+async fn await_filled(task: &Task, vm: &str) -> Result<Option<String>, Error> {
     until(&task.controller, |state| {
         let filling = state.find_vm(vm).and_then(|vm| Some((vm, vm.profile.restoring.as_ref()?)));
         let Some((vm, mark)) = filling else { return Some(None) };
@@ -55,100 +59,116 @@ async fn await_filled(task: &Task, vm: &str) -> Result<Option<String>, Status> {
     .await
 }
 
-impl AdminApi {
-    /// Creates a VM by running `create`, unless an earlier leader has already created it. `create` must commit the task
-    /// step that [`created`] returns. If `start` is set, the VM is then started in a separate task, because a start can
-    /// wait for capacity for days.
-    pub async fn create_and_start(
-        &self,
-        task: &Task,
-        start: bool,
-        create: BoxFuture<'_, Result<v1::WorkProgress, Status>>,
-    ) -> Result<v1::WorkProgress, Status> {
-        let mut done: v1::WorkProgress = match task.recall(CREATED) {
-            Some(done) => done,
-            None => create.await?,
-        };
-        if start {
-            let begun = self.begin_once(task, TaskKind::Start, &done.vm_id).await;
-            done.start_task = begun.map_err(|status| {
-                let text = format!("the VM was created, but not started: {}", status.message());
-                Status::new(status.code(), text)
-            })?;
-            done.notes.extend(await_filled(task, &done.vm_id).await?);
-        }
-        Ok(done)
-    }
-
-    /// Begins a VM task as a step of `work`, at most once. Returns the VM task's ID, or 0 if there is nothing to do.
-    async fn begin_once(&self, work: &Task, kind: TaskKind, vm: &str) -> Result<u64, Status> {
-        let vm = self.find_vm(vm)?;
-        if work.recall::<()>(kind.as_str()).is_some() {
-            let state = self.controller.state();
-            let mut later = state.tasks.range(work.id()..).map(|(_, task)| task);
-            let begun = later.find(|it| (it.vm, it.kind) == (vm.id, kind)).map(|it| it.id);
-            // If no task of this kind was created for the VM after this work began, the step reused a task that the VM
-            // already had.
-            return Ok(begun.or(vm.task).map_or(0, |id| id.0));
-        }
-        let change = self.task_change(kind, &vm, None, work.by.clone()).await?;
-        let step = Step::new(kind.as_str(), &());
-        let step = if kind == TaskKind::Start { step.cannot_be_undone() } else { step };
-        Ok(if let Outcome::Task(id) = work.commit(step, change).await? { id.0 } else { 0 })
-    }
-
-    /// Reboots a VM. The reply is sent once the shutdown or stop has been accepted.
-    pub async fn reboot_vm(&self, mut request: v1::RebootRequest) -> Result<v1::VmReply, Status> {
-        self.require_tasks()?;
-        let vm = self.find_vm(&request.vm)?;
-        self.precheck_start(vm.id).await?;
-        request.vm = vm.id.to_string();
-        let task = Task::new(self, Operation::Reboot, true);
-        let mut reports = task.progress.watch();
-        self.spawn_job(&REBOOT, request.encode_to_vec(), &task);
-        tokio::select! {
-            _ = async { reports.wait_for(|it| !it.step.is_empty()).await.map(drop) } => {}
-            ended = task.ended() => drop(ended?),
-        }
-        self.vm_reply(&vm, task.id().0)
-    }
-
-    /// Fails as the VM's start would once the VM is off.
-    async fn precheck_start(&self, vm: VmId) -> Result<(), Status> {
-        let request = TaskRequest { vm, kind: TaskKind::Start, node: None, by: self.by.clone() };
-        let now = self.controller.clock.now_ms();
-        let checked = self.controller.state().precheck_start(now, request);
-        let stopped = checked.map_err(|mut rejection| {
-            rejection.text = format!("the VM would not start again: {}", rejection.text);
-            refusal(rejection)
+/// Creates a VM by running `create`, unless an earlier leader has already created it. `create` must commit the task
+/// step that [`created`] returns. If `start` is set, the VM is then started in a separate task, because a start can
+/// wait for capacity for days.
+pub async fn create_and_start(
+    controller: &Controller,
+    scope: &Scope,
+    task: &Task,
+    start: bool,
+    create: BoxFuture<'_, Result<v1::WorkProgress, Error>>,
+) -> Result<v1::WorkProgress, Error> {
+    let mut done: v1::WorkProgress = match task.recall(CREATED) {
+        Some(done) => done,
+        None => create.await?,
+    };
+    if start {
+        let begun = begin_once(controller, scope, task, TaskKind::Start, &done.vm_id).await;
+        done.start_task = begun.map_err(|error| {
+            let text = format!("the VM was created, but not started: {}", error.message());
+            Error::new(error.kind(), text)
         })?;
-        self.task_change(TaskKind::Start, &stopped, None, self.by.clone()).await.map(drop)
+        done.notes.extend(await_filled(task, &done.vm_id).await?);
     }
+    Ok(done)
+}
 
-    async fn stop_and_start(
-        &self,
-        request: v1::RebootRequest,
-        task: &Arc<Task>,
-    ) -> Result<v1::WorkProgress, Status> {
-        let vm = self.find_vm(&request.vm)?;
-        let (noun, off, step) = if request.hard {
-            ("reset", TaskKind::Stop, "powering off")
-        } else {
-            ("reboot", TaskKind::Shutdown, "waiting for the guest to shut down")
-        };
-        task.begin(Begin {
-            subject: format!("{noun} of VM {}", vm.spec.name),
-            pool: vm.profile.pool,
-            targets: vec![Target::Vm(vm.id)],
-            request: request.encode_to_vec(),
-        })
-        .await?;
-        // If the stop is refused, the caller gets the error directly, so suppress the task's failure event.
-        let stop =
-            self.begin_once(task, off, &request.vm).await.inspect_err(|_| task.mark_reported())?;
-        task.unless_cancelled(await_vm_task(task, TaskId(stop), step)).await?;
-        let start_task = self.begin_once(task, TaskKind::Start, &request.vm).await?;
-        await_vm_task(task, TaskId(start_task), "starting").await?;
-        Ok(v1::WorkProgress { vm_id: request.vm, start_task, ..Default::default() })
+/// Begins a VM task as a step of `work`, at most once. Returns the VM task's ID, or 0 if there is nothing to do.
+async fn begin_once(
+    controller: &Controller,
+    scope: &Scope,
+    work: &Task,
+    kind: TaskKind,
+    vm: &str,
+) -> Result<u64, Error> {
+    let vm = find_vm(controller, scope, vm)?;
+    if work.recall::<()>(kind.as_str()).is_some() {
+        let state = controller.state();
+        let mut later = state.tasks.range(work.id()..).map(|(_, task)| task);
+        let begun = later.find(|it| (it.vm, it.kind) == (vm.id, kind)).map(|it| it.id);
+        // If no task of this kind was created for the VM after this work began, the step reused a task that the VM
+        // already had.
+        return Ok(begun.or(vm.task).map_or(0, |id| id.0));
     }
+    let change = task_change(controller, kind, &vm, None, work.by.clone()).await?;
+    let step = Step::new(kind.as_str(), &());
+    let step = if kind == TaskKind::Start { step.cannot_be_undone() } else { step };
+    Ok(if let Outcome::Task(id) = work.commit(step, change).await? { id.0 } else { 0 })
+}
+
+/// Reboots a VM. The reply is sent once the shutdown or stop has been accepted.
+pub async fn reboot_vm(
+    controller: &Arc<Controller>,
+    requester: &Requester,
+    mut request: v1::RebootRequest,
+) -> Result<v1::VmReply, Error> {
+    require_tasks(controller)?;
+    let vm = find_vm(controller, &requester.scope, &request.vm)?;
+    precheck_start(controller, requester, vm.id).await?;
+    request.vm = vm.id.to_string();
+    let task = Task::new(controller, requester, Operation::Reboot, true);
+    let mut reports = task.progress.watch();
+    spawn_job(controller, requester, &REBOOT, request.encode_to_vec(), &task);
+    tokio::select! {
+        _ = async { reports.wait_for(|it| !it.step.is_empty()).await.map(drop) } => {}
+        ended = task.ended() => drop(ended?),
+    }
+    vm_reply(controller, &requester.scope, &vm, task.id().0)
+}
+
+/// Fails as the VM's start would once the VM is off.
+async fn precheck_start(
+    controller: &Controller,
+    requester: &Requester,
+    vm: VmId,
+) -> Result<(), Error> {
+    let request = TaskRequest { vm, kind: TaskKind::Start, node: None, by: requester.by.clone() };
+    let now = controller.clock.now_ms();
+    let checked = controller.state().precheck_start(now, request);
+    let stopped = checked.map_err(|mut rejection| {
+        rejection.text = format!("the VM would not start again: {}", rejection.text);
+        refusal(rejection)
+    })?;
+    task_change(controller, TaskKind::Start, &stopped, None, requester.by.clone()).await.map(drop)
+}
+
+async fn stop_and_start(
+    controller: &Controller,
+    requester: &Requester,
+    request: v1::RebootRequest,
+    task: &Arc<Task>,
+) -> Result<v1::WorkProgress, Error> {
+    let vm = find_vm(controller, &requester.scope, &request.vm)?;
+    let (noun, off, step) = if request.hard {
+        ("reset", TaskKind::Stop, "powering off")
+    } else {
+        ("reboot", TaskKind::Shutdown, "waiting for the guest to shut down")
+    };
+    task.begin(Begin {
+        subject: format!("{noun} of VM {}", vm.spec.name),
+        pool: vm.profile.pool,
+        targets: vec![Target::Vm(vm.id)],
+        request: request.encode_to_vec(),
+    })
+    .await?;
+    // If the stop is refused, the caller gets the error directly, so suppress the task's failure event.
+    let stop = begin_once(controller, &requester.scope, task, off, &request.vm)
+        .await
+        .inspect_err(|_| task.mark_reported())?;
+    task.unless_cancelled(await_vm_task(task, TaskId(stop), step)).await?;
+    let start_task =
+        begin_once(controller, &requester.scope, task, TaskKind::Start, &request.vm).await?;
+    await_vm_task(task, TaskId(start_task), "starting").await?;
+    Ok(v1::WorkProgress { vm_id: request.vm, start_task, ..Default::default() })
 }

@@ -12,15 +12,19 @@ use bellwether_proto::v1;
 use bellwether_types::VmId;
 use futures::future::join_all;
 use tokio::time::{sleep, timeout};
-use tonic::Status;
 
 use crate::base::agents::{on_any_node, storage, within};
 use crate::base::commit::until;
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 use crate::base::files::CALL_TIMEOUT;
 use crate::base::pace::Changes;
-use crate::scope::handler::AdminApi;
+use crate::network::service::delete_network;
+use crate::scope::Requester;
+use crate::scope::lookup::find_vm;
 use crate::tasks::Task;
+use crate::vms::deletion::purge_vm;
+use crate::vms::lifecycle::stop_vm;
 
 /// With its task's suffix, the name of a restore test's VM and network.
 pub const RESTORE_TEST_PREFIX: &str = "restore-test-";
@@ -56,105 +60,128 @@ pub async fn record(controller: &Controller, id: VmId, task_suffix: String) {
     }
 }
 
-impl AdminApi {
-    pub fn check_can_test(&self) -> Result<(), Status> {
-        match shut_down(&self.controller.state()) {
-            Some(why) => {
-                Err(Status::failed_precondition(format!("{why}; run `bell cluster start` first")))
-            }
-            None => Ok(()),
-        }
+pub fn check_can_test(controller: &Controller) -> Result<(), Error> {
+    match shut_down(&controller.state()) {
+        Some(why) => Err(Error::refused(format!("{why}; run `bell cluster start` first"))),
+        None => Ok(()),
     }
+}
 
-    /// Marks a VM that is about to be created as this task's, if the cluster version allows it.
-    pub fn mark_test_vm(&self, vm: &mut Vm, task: &Task) {
-        if self.controller.state().version >= TEST_VMS {
-            vm.profile.test_task = Some(task.suffix());
-        }
+/// Marks a VM that is about to be created as this task's, if the cluster version allows it.
+pub fn mark_test_vm(controller: &Controller, vm: &mut Vm, task: &Task) {
+    if controller.state().version >= TEST_VMS {
+        vm.profile.test_task = Some(task.suffix());
     }
+}
 
-    /// Runs `test`, and fails with ABORTED as soon as `interruption` returns a cause.
-    pub async fn unless_interrupted<T>(
-        &self,
-        interruption: impl FnMut(&State) -> Option<String>,
-        test: impl Future<Output = Result<T, Status>>,
-    ) -> Result<T, Status> {
-        tokio::select! {
-            biased;
-            why = until(&self.controller, interruption) => Err(Status::aborted(why?)),
-            result = test => result,
-        }
+/// Runs `test`, and fails with ABORTED as soon as `interruption` returns a cause.
+pub async fn unless_interrupted<T>(
+    controller: &Controller,
+    interruption: impl FnMut(&State) -> Option<String>,
+    test: impl Future<Output = Result<T, Error>>,
+) -> Result<T, Error> {
+    tokio::select! {
+        biased;
+        why = until(controller, interruption) => Err(Error::aborted(why?)),
+        result = test => result,
     }
+}
 
-    pub async fn stop_test_vm(&self, id: VmId) -> Result<(), Status> {
-        loop {
-            let vm = self.find_vm(&id.to_string())?;
-            // A shutdown of the cluster or of its host may have saved the VM.
-            let is_saved = matches!(vm.place, Place::Sealed { .. }) && vm.task.is_none();
-            if is_saved || self.controller.state().check_stopped(&vm).is_ok() {
-                return Ok(());
-            }
-            let stopped =
-                self.stop_vm(v1::StopVmRequest { vm: id.to_string() }, self.by.clone()).await;
-            // A stop is refused during some tasks, so wait for the present one and try again.
-            match (self.find_vm(&id.to_string())?.task, stopped) {
-                (None, Err(status)) if vm.task.is_none() => return Err(status),
-                (None, _) => sleep(RETRY_DELAY).await,
-                (task, _) => {
-                    let has_ended =
-                        |it: &State| (it.vms.get(&id).and_then(|vm| vm.task) != task).then_some(());
-                    until(&self.controller, has_ended).await?;
-                }
-            }
-        }
-    }
-
-    /// Deletes the task's VM, if it exists.
-    pub async fn delete_test_vm(&self, id: VmId, task: &Task) -> Result<(), Status> {
-        task.progress.step("deleting the test VM");
-        let Ok(vm) = self.find_vm(&id.to_string()) else { return Ok(()) };
-        let is_marked = vm.profile.test_task.is_some();
-        let lost = lost_node(&self.controller.state(), &vm);
-        let deleted = match lost {
-            Some(why) if is_marked => Err(Status::aborted(why)),
-            _ => self.delete_in_time(id, &task.suffix()).await,
-        };
-        deleted.map_err(|status| {
-            let (name, why) = (&vm.spec.name, status.message());
-            Status::aborted(if is_marked {
-                format!("cannot delete the test VM {name} yet: {why}; the cluster keeps trying")
-            } else {
-                format!(
-                    "cannot delete the test VM: {why}; run `bell vm delete {name} --delete-disks` later"
-                )
-            })
-        })
-    }
-
-    async fn delete_in_time(&self, id: VmId, suffix: &str) -> Result<(), Status> {
-        let deleted = timeout(DELETION_MAX, Box::pin(self.stop_and_delete(id, suffix))).await;
-        if !self.controller.state().vms.contains_key(&id) {
+pub async fn stop_test_vm(
+    controller: &Controller,
+    requester: &Requester,
+    id: VmId,
+) -> Result<(), Error> {
+    loop {
+        let vm = find_vm(controller, &requester.scope, &id.to_string())?;
+        // A shutdown of the cluster or of its host may have saved the VM.
+        let is_saved = matches!(vm.place, Place::Sealed { .. }) && vm.task.is_none();
+        if is_saved || controller.state().check_stopped(&vm).is_ok() {
             return Ok(());
         }
-        deleted.unwrap_or_else(|_| Err(Status::aborted("it takes too long")))
+        let stopped = stop_vm(
+            controller,
+            requester,
+            v1::StopVmRequest { vm: id.to_string() },
+            requester.by.clone(),
+        )
+        .await;
+        // A stop is refused during some tasks, so wait for the present one and try again.
+        match (find_vm(controller, &requester.scope, &id.to_string())?.task, stopped) {
+            (None, Err(error)) if vm.task.is_none() => return Err(error),
+            (None, _) => sleep(RETRY_DELAY).await,
+            (task, _) => {
+                let has_ended =
+                    |it: &State| (it.vms.get(&id).and_then(|vm| vm.task) != task).then_some(());
+                until(controller, has_ended).await?;
+            }
+        }
     }
+}
 
-    /// Deletes the VM with the disks that are named after its task. Someone may have attached others.
-    async fn stop_and_delete(&self, id: VmId, suffix: &str) -> Result<(), Status> {
-        // A stop could cancel the deletion that an earlier attempt has begun.
-        let is_not_being_deleted = |state: &State| {
-            let task = state.vms.get(&id).and_then(|vm| state.tasks.get(&vm.task?));
-            task.is_none_or(|task| task.kind != TaskKind::Delete).then_some(())
-        };
-        until(&self.controller, is_not_being_deleted).await?;
-        self.stop_test_vm(id).await?;
-        let disks = self.find_vm(&id.to_string())?.spec.base.disks;
-        let mut only_disks = Vec::from_iter(disks.iter().map(|it| it.path.display().to_string()));
-        only_disks.retain(|path| path.contains(suffix));
-        // An empty list would select all disks.
-        only_disks.push(String::new());
-        self.purge_vm(v1::PurgeRequest { vm: id.to_string(), only_disks }).await.map(drop)
+/// Deletes the task's VM, if it exists.
+pub async fn delete_test_vm(
+    controller: &Arc<Controller>,
+    requester: &Requester,
+    id: VmId,
+    task: &Task,
+) -> Result<(), Error> {
+    task.progress.step("deleting the test VM");
+    let Ok(vm) = find_vm(controller, &requester.scope, &id.to_string()) else { return Ok(()) };
+    let is_marked = vm.profile.test_task.is_some();
+    let lost = lost_node(&controller.state(), &vm);
+    let deleted = match lost {
+        Some(why) if is_marked => Err(Error::aborted(why)),
+        _ => delete_in_time(controller, requester, id, &task.suffix()).await,
+    };
+    deleted.map_err(|error| {
+        let (name, why) = (&vm.spec.name, error.message());
+        Error::aborted(if is_marked {
+            format!("cannot delete the test VM {name} yet: {why}; the cluster keeps trying")
+        } else {
+            format!(
+                "cannot delete the test VM: {why}; run `bell vm delete {name} --delete-disks` later"
+            )
+        })
+    })
+}
+
+async fn delete_in_time(
+    controller: &Arc<Controller>,
+    requester: &Requester,
+    id: VmId,
+    suffix: &str,
+) -> Result<(), Error> {
+    let deleted =
+        timeout(DELETION_MAX, Box::pin(stop_and_delete(controller, requester, id, suffix))).await;
+    if !controller.state().vms.contains_key(&id) {
+        return Ok(());
     }
+    deleted.unwrap_or_else(|_| Err(Error::aborted("it takes too long")))
+}
+
+/// Deletes the VM with the disks that are named after its task. Someone may have attached others.
+async fn stop_and_delete(
+    controller: &Arc<Controller>,
+    requester: &Requester,
+    id: VmId,
+    suffix: &str,
+) -> Result<(), Error> {
+    // A stop could cancel the deletion that an earlier attempt has begun.
+    let is_not_being_deleted = |state: &State| {
+        let task = state.vms.get(&id).and_then(|vm| state.tasks.get(&vm.task?));
+        task.is_none_or(|task| task.kind != TaskKind::Delete).then_some(())
+    };
+    until(controller, is_not_being_deleted).await?;
+    stop_test_vm(controller, requester, id).await?;
+    let disks = find_vm(controller, &requester.scope, &id.to_string())?.spec.base.disks;
+    let mut only_disks = Vec::from_iter(disks.iter().map(|it| it.path.display().to_string()));
+    only_disks.retain(|path| path.contains(suffix));
+    // An empty list would select all disks.
+    only_disks.push(String::new());
+    purge_vm(controller, requester, v1::PurgeRequest { vm: id.to_string(), only_disks })
+        .await
+        .map(drop)
 }
 
 /// A test VM whose task has ended.
@@ -197,13 +224,13 @@ fn abandoned_networks(state: &State) -> Vec<String> {
 
 /// Deletes the test VMs whose tasks have ended, and then their networks. Runs while this controller leads.
 pub async fn clean_up(controller: Arc<Controller>) {
-    let api = AdminApi::on_behalf_of(&controller, "test clean-up".into(), Permission::VmEdit);
+    let requester = Requester::automatic("test clean-up".into(), Permission::VmEdit);
     let mut changes = Changes::of(&controller);
     loop {
         let vms = abandoned(&controller.state());
         let mut deletions = Vec::new();
         for vm in &vms {
-            deletions.push(api.delete_in_time(vm.id, &vm.suffix));
+            deletions.push(delete_in_time(&controller, &requester, vm.id, &vm.suffix));
         }
         for (vm, deleted) in vms.iter().zip(join_all(deletions).await) {
             if let Err(status) = deleted {
@@ -212,7 +239,9 @@ pub async fn clean_up(controller: Arc<Controller>) {
         }
         let networks = abandoned_networks(&controller.state());
         for name in networks {
-            if let Err(status) = api.delete_network(v1::NetworkRequest { name }).await {
+            if let Err(status) =
+                delete_network(&controller, &requester, v1::NetworkRequest { name }).await
+            {
                 tracing::warn!(error = status.message(), "cannot delete a test's network");
             }
         }

@@ -2,8 +2,8 @@
 
 use bellwether_core::HardwareChange;
 use bellwether_proto::v1;
-use tonic::Status;
 
+use crate::base::error::Error;
 use crate::vms::hardware;
 
 /// Splits a VM's pending hardware changes in two. Returns the changes that another site can apply (`None` if there are
@@ -41,8 +41,8 @@ pub fn encode(changes: Vec<HardwareChange>) -> (Option<v1::HardwareChanges>, Vec
 
 /// Decodes and validates pending changes. The record may come from another site, which must not be able to name files
 /// or bridges of this site.
-pub fn decode(pending: v1::HardwareChanges) -> Result<Vec<HardwareChange>, Status> {
+pub fn decode(pending: v1::HardwareChanges) -> Result<Vec<HardwareChange>, Error> {
     let changes = hardware::changes(pending).ok();
     let portable = changes.filter(|changes| changes.iter().all(HardwareChange::is_portable));
-    portable.ok_or_else(|| Status::data_loss("a pending change is invalid"))
+    portable.ok_or_else(|| Error::damaged("a pending change is invalid"))
 }

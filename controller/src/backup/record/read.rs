@@ -14,10 +14,10 @@ use bellwether_types::network::RULES_MAX;
 use bellwether_types::text::excerpt;
 use bellwether_types::vm::{NicSpec, Spec};
 use bellwether_types::{Arbiter, NodeId, VmId, VmRules};
-use tonic::Status;
 
 use super::{QUARANTINE_RULES, WITHOUT_NICS, pending};
 use crate::base::commit::refusal;
+use crate::base::error::Error;
 
 /// A VM's definition from a backup or replica, after the networks, nodes and VMs that it names have been looked up in
 /// this cluster. It still has its old file paths, and it has no CD.
@@ -42,7 +42,7 @@ pub fn revive(
     record: &v1::BackedUpVm,
     (id, name): (VmId, &str),
     nics: Nics,
-) -> Result<(Vm, Vec<Forward>, Vec<String>), Status> {
+) -> Result<(Vm, Vec<Forward>, Vec<String>), Error> {
     let mut record = record.clone();
     if nics == Nics::Omitted {
         record.spec.iter_mut().for_each(|spec| spec.nics.clear());
@@ -51,7 +51,7 @@ pub fn revive(
     let Recorded { definition, mut notes } = read(state, &record, name)?;
     let own_tap = definition.spec.nics.iter().find(|nic| !nic.options.tap.is_empty());
     if let Some(nic) = own_tap.filter(|_| nics == Nics::NewAddresses) {
-        return Err(Status::failed_precondition(format!(
+        return Err(Error::refused(format!(
             "the VM has a NIC on the tap device {}, which two VMs cannot share; {WITHOUT_NICS}",
             nic.options.tap
         )));
@@ -79,7 +79,7 @@ pub fn revive(
 
 /// Reads the VM definition that a backup or replica stores (its record), and resolves its references in this cluster. A
 /// malformed record gives DATA_LOSS, whose message is a sentence fragment for the caller to complete.
-pub fn read(state: &State, record: &v1::BackedUpVm, name: &str) -> Result<Recorded, Status> {
+pub fn read(state: &State, record: &v1::BackedUpVm, name: &str) -> Result<Recorded, Error> {
     #[rustfmt::skip]
     let v1::BackedUpVm {
         spec, rules, arbiter, tags, description, values, heartbeat_restart_s, cpu_weight, cpu_limit_percent, networks,
@@ -92,17 +92,17 @@ pub fn read(state: &State, record: &v1::BackedUpVm, name: &str) -> Result<Record
     } = record.clone();
     let mut spec = Spec::try_from(v1::VmSpec { name: name.into(), ..spec.unwrap_or_default() })?;
     if disks.len() != spec.disks.len() || networks.len() != spec.nics.len() {
-        return Err(Status::data_loss("its lists of disks or NICs differ"));
+        return Err(Error::damaged("its lists of disks or NICs differ"));
     }
     if spec.disks.iter().any(is_cd) {
-        return Err(Status::data_loss("it has a CD among its files"));
+        return Err(Error::damaged("it has a CD among its files"));
     }
     let fault_tolerance = crate::vms::standby::setting(&fault_tolerance)
         .map_err(|_| invalid("its fault tolerance"))?;
     if state.version < REVISIONS
         && (spec.is_revised() || monitor.is_some() || fault_tolerance.is_on())
     {
-        return Err(Status::failed_precondition(format!(
+        return Err(Error::refused(format!(
             "VM {name} needs cluster version {REVISIONS}; upgrade all controllers"
         )));
     }
@@ -144,7 +144,7 @@ pub fn read(state: &State, record: &v1::BackedUpVm, name: &str) -> Result<Record
 }
 
 /// Checks a recorded definition against the same limits as an operator's edit.
-fn check_limits(definition: &Definition) -> Result<(), Status> {
+fn check_limits(definition: &Definition) -> Result<(), Error> {
     let edit = Edit {
         set_tags: definition.tags.clone(),
         description: Some(definition.description.clone()),
@@ -180,7 +180,7 @@ fn dependencies(
     found
 }
 
-fn read_rules(old: &v1::VmRules, start_after: BTreeSet<VmId>) -> Result<VmRules, Status> {
+fn read_rules(old: &v1::VmRules, start_after: BTreeSet<VmId>) -> Result<VmRules, Error> {
     let limit = v1::RestartLimit { times: old.restarts_max, period_s: old.restarts_period_s };
     Ok(VmRules {
         preferred_owners: old.preferred_owners.iter().copied().map(NodeId).collect(),
@@ -199,11 +199,11 @@ fn read_nic(
     nic: &mut NicSpec,
     old: &v1::NicNetwork,
     is_quarantined: bool,
-) -> Result<NicSettings, Status> {
+) -> Result<NicSettings, Error> {
     let v1::NicNetwork { mac, network, address, firewall } = old;
     if !network.is_empty() {
         let network = state.network(network).map_err(|_| {
-            Status::failed_precondition(format!(
+            Error::refused(format!(
                 "the VM had a NIC on network {network}, which this cluster does not have; create it with `bell \
                  network create`, or {WITHOUT_NICS}"
             ))
@@ -219,13 +219,13 @@ fn read_nic(
     })
 }
 
-fn read_forward(forward: v1::BackedUpForward) -> Result<Forward, Status> {
+fn read_forward(forward: v1::BackedUpForward) -> Result<Forward, Error> {
     let v1::BackedUpForward { network, is_udp, port, to_port } = forward;
     let read = |port: u32| u16::try_from(port).map_err(|_| invalid("a forwarded port"));
     Ok(Forward { network, is_udp, port: read(port)?, to_port: read(to_port)? })
 }
 
-pub fn quarantine(record: &v1::BackedUpVm) -> Result<Option<Quarantine>, Status> {
+pub fn quarantine(record: &v1::BackedUpVm) -> Result<Option<Quarantine>, Error> {
     if record.quarantine_allow.len() > RULES_MAX {
         return Err(invalid("its quarantine"));
     }
@@ -234,18 +234,18 @@ pub fn quarantine(record: &v1::BackedUpVm) -> Result<Option<Quarantine>, Status>
     Ok(record.quarantined.then_some(Quarantine { allow }))
 }
 
-fn parse<T: FromStr>(text: &str, what: &str) -> Result<T, Status> {
+fn parse<T: FromStr>(text: &str, what: &str) -> Result<T, Error> {
     text.parse().map_err(|_| invalid(what))
 }
 
-fn invalid(what: &str) -> Status {
-    Status::data_loss(format!("{what} is invalid"))
+fn invalid(what: &str) -> Error {
+    Error::damaged(format!("{what} is invalid"))
 }
 
-fn check_revision(state: &State, spec: &Spec) -> Result<(), Status> {
+fn check_revision(state: &State, spec: &Spec) -> Result<(), Error> {
     if state.version < THIRD_REVISION && spec.ext.revision >= bellwether_types::vm::Revision::Third
     {
-        return Err(Status::failed_precondition(format!(
+        return Err(Error::refused(format!(
             "VM {} needs cluster version {THIRD_REVISION}; upgrade all controllers",
             spec.name
         )));

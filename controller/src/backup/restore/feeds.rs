@@ -12,11 +12,11 @@ use bellwether_types::backoff::Backoff;
 use bellwether_types::{Epoch, VmId};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout};
-use tonic::Status;
 
 use crate::backup::mover::{Access, Job, Mover, Output};
 use crate::backup::{self, Activity};
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 use crate::storage::fill_records;
 use crate::tasks::Progress;
 
@@ -119,7 +119,7 @@ async fn attempt(
     vm: VmId,
     Target { node, name, mark, .. }: &Target,
     progress: &Progress,
-) -> Result<(), Status> {
+) -> Result<(), Error> {
     let job = Job::Feed(v1::FeedJob {
         backup_id: mark.backup.clone(),
         runner: Some(v1::RunnerRef { vm_id: vm.to_string() }),

@@ -9,18 +9,19 @@ use bellwether_core::{State, Vm};
 use bellwether_proto::v1;
 use bellwether_types::encryption::is_encrypted;
 use bellwether_types::vm::{DiskBus, DiskSpec, Spec, VmSpec};
-use tonic::{Code, Status};
 
 use super::{Restore, is_instant};
 use crate::backup::mover::{self, Job, Mover, Output};
 use crate::backup::record::{self, INITRD, KERNEL, WITHOUT_NICS, paths};
 use crate::base::agents;
+use crate::base::controller::Controller;
+use crate::base::error::{Error, ErrorKind};
 use crate::base::files::no_worker;
-use crate::scope::handler::AdminApi;
+use crate::scope::Scope;
 use crate::storage::new_volumes::{self, Keying, NewVolumes};
 use crate::tasks::{Step, Task};
 use crate::vms::lifecycle::possible_node;
-use crate::vms::provision::placeholder;
+use crate::vms::provision::{placeholder, volume_name};
 
 const OWN_JOB_BYTES_MIN: u64 = 16 << 20;
 /// A disk, kernel or initrd of the backup.
@@ -64,218 +65,205 @@ pub(super) fn files(record: &v1::BackedUpVm, spec: &Spec) -> Vec<File> {
     disks.chain(boot).collect()
 }
 
-impl AdminApi {
-    /// Decides for each file whether to restore a copy, or to reuse the original file from which the backup was made.
-    /// Only the files named in `unchanged` can be reused.
-    pub(super) async fn plan_files(
-        &self,
-        restore: &mut Restore,
-        record: &v1::BackedUpVm,
-        unchanged: &[String],
-    ) -> Result<(), Status> {
-        for file in &mut restore.files {
-            file.is_reused &= unchanged.contains(&file.name);
-        }
-        self.confine_restore(restore)?;
-        self.find_originals(restore).await?;
-        for (cd, is_second) in record::cds(record) {
-            self.restore_cd(restore, cd, is_second).await;
-        }
-        Ok(())
+/// Decides for each file whether to restore a copy, or to reuse the original file from which the backup was made.
+/// Only the files named in `unchanged` can be reused.
+pub(super) async fn plan_files(
+    controller: &Controller,
+    scope: &Scope,
+    restore: &mut Restore,
+    record: &v1::BackedUpVm,
+    unchanged: &[String],
+) -> Result<(), Error> {
+    for file in &mut restore.files {
+        file.is_reused &= unchanged.contains(&file.name);
     }
-
-    /// Limits a restore to what the caller may use, because a backup can name any file, bridge or tap of a host. An
-    /// original file is reused in two cases: it is an image, or the caller may use host paths and VMs already read the
-    /// file. Other files are restored as copies.
-    fn confine_restore(&self, restore: &mut Restore) -> Result<(), Status> {
-        let (state, scope) = (self.controller.state(), &self.scope);
-        let Restore { request, vm, files, is_replacing, .. } = restore;
-        scope.check_restore(request, &vm.profile.pool)?;
-        vm.spec.disks.iter().try_for_each(|disk| scope.check_format(disk))?;
-        if !*is_replacing {
-            scope.check_nics(&state, None, vm).map_err(|refused| {
-                Status::permission_denied(format!("{}; or {WITHOUT_NICS}", refused.message()))
-            })?;
-        }
-        for (file, path) in files.iter_mut().zip(paths(&mut vm.spec)) {
-            let is_image = state.volume_at(path).is_some_and(|it| it.kind == VolumeKind::Image);
-            file.is_reused &=
-                is_image || (scope.may_use_host_paths() && is_read_by_vms(&state, path));
-        }
-        Ok(())
+    confine_restore(controller, scope, restore)?;
+    find_originals(controller, restore).await?;
+    for (cd, is_second) in record::cds(record) {
+        restore_cd(controller, scope, restore, cd, is_second).await;
     }
+    Ok(())
+}
 
-    /// Decides which read-only files need not be restored, and finds other problems before anything is copied.
-    async fn find_originals(&self, restore: &mut Restore) -> Result<(), Status> {
-        // A node that does not answer says nothing about the backup, so it only interrupts a test.
-        let code = if restore.is_test { Code::Aborted } else { Code::FailedPrecondition };
-        let node = match possible_node(&self.controller, &restore.vm.spec) {
-            Some(node) => node,
-            None if restore.is_test => return Err(Status::aborted(no_worker().message())),
-            None => return Err(no_worker()),
+/// Limits a restore to what the caller may use, because a backup can name any file, bridge or tap of a host. An
+/// original file is reused in two cases: it is an image, or the caller may use host paths and VMs already read the
+/// file. Other files are restored as copies.
+fn confine_restore(
+    controller: &Controller,
+    scope: &Scope,
+    restore: &mut Restore,
+) -> Result<(), Error> {
+    let state = controller.state();
+    let Restore { request, vm, files, is_replacing, .. } = restore;
+    scope.check_restore(request, &vm.profile.pool)?;
+    vm.spec.disks.iter().try_for_each(|disk| scope.check_format(disk))?;
+    if !*is_replacing {
+        scope.check_nics(&state, None, vm).map_err(|refused| {
+            Error::denied(format!("{}; or {WITHOUT_NICS}", refused.message()))
+        })?;
+    }
+    for (file, path) in files.iter_mut().zip(paths(&mut vm.spec)) {
+        let is_image = state.volume_at(path).is_some_and(|it| it.kind == VolumeKind::Image);
+        file.is_reused &= is_image || (scope.may_use_host_paths() && is_read_by_vms(&state, path));
+    }
+    Ok(())
+}
+
+/// Decides which read-only files need not be restored, and finds other problems before anything is copied.
+async fn find_originals(controller: &Controller, restore: &mut Restore) -> Result<(), Error> {
+    // A node that does not answer says nothing about the backup, so it only interrupts a test.
+    let code = if restore.is_test { ErrorKind::Aborted } else { ErrorKind::Refused };
+    let node = match possible_node(controller, &restore.vm.spec) {
+        Some(node) => node,
+        None if restore.is_test => return Err(Error::aborted(no_worker().message())),
+        None => return Err(no_worker()),
+    };
+    let spec = restore.vm.spec.clone();
+    restore.forget_paths();
+    let problems = agents::inspect_in_detail(controller, &node, &restore.vm.spec).await;
+    let mut problems = problems
+        .map_err(|error| Error::new(code, format!("{}: {}", node.name, error.message())))?;
+    let (state, asked) = (controller.state(), paths(&mut restore.vm.spec));
+    for (file, path) in restore.files.iter_mut().zip(asked) {
+        let before = problems.len();
+        problems.retain(|problem| Path::new(&problem.path) != path.as_path());
+        file.is_reused &= problems.len() == before && is_shareable(&state, &spec, path);
+    }
+    restore.forget_paths();
+    if problems.is_empty() {
+        return Ok(());
+    }
+    let is_about_nic = problems.iter().any(|it| it.is_about_nic);
+    let mut problems = Vec::from_iter(problems.into_iter().map(|it| it.text));
+    if !restore.is_replacing && is_about_nic {
+        problems.push(format!("or {WITHOUT_NICS}"));
+    }
+    Err(Error::refused(problems.join("; ")))
+}
+
+/// Inserts the VM's recorded CD if its file still exists. A missing CD must not keep the VM from starting.
+async fn restore_cd(
+    controller: &Controller,
+    scope: &Scope,
+    restore: &mut Restore,
+    recorded: &v1::BackedUpCd,
+    is_second: bool,
+) {
+    let spec = &mut restore.vm.spec;
+    let missing = {
+        let state = controller.state();
+        let may_use = |path: &Path| scope.may_use_host_paths() && is_read_by_vms(&state, path);
+        record::insert_cd(&state, spec, recorded, may_use)
+    };
+    restore.notes.extend(missing);
+    let Some(cd) = cd_in(spec, is_second) else {
+        return;
+    };
+    let Some(node) = possible_node(controller, spec) else { return };
+    // If the inspection itself fails, assume that the CD is still there.
+    let problems = agents::inspect_in_detail(controller, &node, spec).await;
+    if problems.unwrap_or_default().iter().any(|problem| Path::new(&problem.path) == cd.path) {
+        take_cd(spec, is_second);
+        restore.notes.push(record::missing_cd(&spec.name, recorded));
+    }
+}
+
+/// Records a volume for each file of the backup, and has a data mover write the file. Skips a file if the restored
+/// VM reuses the original.
+pub(super) async fn write_files(
+    controller: &Controller,
+    Restore { access, request, backup, vm, files, .. }: &mut Restore,
+    new: &mut NewVolumes,
+    task: &Task,
+) -> Result<(), Error> {
+    let step = format!("restoring {}", vm.spec.name);
+    task.progress.step(&step);
+    let resumable = task.writes_resumably().await?;
+    // A backup may be older than the encryption of its VM.
+    let ids = [Ok(vm.id), backup.vm_id.parse()];
+    let is_vm_encrypted = ids.iter().flatten().any(|id| controller.state().was_last_encrypted(*id));
+    let mut targets = Vec::new();
+    for (index, file) in files.iter().enumerate() {
+        if file.is_reused {
+            continue;
+        }
+        let stored = backup.files.iter().find(|stored| stored.name == file.name);
+        let bytes = stored.ok_or_else(|| record::unreadable("a file is missing"))?.bytes;
+        let is_free = controller.state().find_volume(file.kind, &file.volume).is_none();
+        let is_own = request.name.is_empty() && file.kind == VolumeKind::Disk;
+        let name = if is_own && is_free && check_name("disk", &file.volume).is_ok() {
+            file.volume.clone()
+        } else {
+            volume_name(controller, file.kind, &vm.spec.name)
         };
-        let spec = restore.vm.spec.clone();
-        restore.forget_paths();
-        let problems = agents::inspect_in_detail(&self.controller, &node, &restore.vm.spec).await;
-        let mut problems = problems
-            .map_err(|status| Status::new(code, format!("{}: {}", node.name, status.message())))?;
-        let (state, asked) = (self.controller.state(), paths(&mut restore.vm.spec));
-        for (file, path) in restore.files.iter_mut().zip(asked) {
-            let before = problems.len();
-            problems.retain(|problem| Path::new(&problem.path) != path.as_path());
-            file.is_reused &= problems.len() == before && is_shareable(&state, &spec, path);
-        }
-        restore.forget_paths();
-        if problems.is_empty() {
-            return Ok(());
-        }
-        let is_about_nic = problems.iter().any(|it| it.is_about_nic);
-        let mut problems = Vec::from_iter(problems.into_iter().map(|it| it.text));
-        if !restore.is_replacing && is_about_nic {
-            problems.push(format!("or {WITHOUT_NICS}"));
-        }
-        Err(Status::failed_precondition(problems.join("; ")))
-    }
-
-    /// Inserts the VM's recorded CD if its file still exists. A missing CD must not keep the VM from starting.
-    async fn restore_cd(&self, restore: &mut Restore, recorded: &v1::BackedUpCd, is_second: bool) {
-        let spec = &mut restore.vm.spec;
-        let missing = {
-            let state = self.controller.state();
-            let may_use =
-                |path: &Path| self.scope.may_use_host_paths() && is_read_by_vms(&state, path);
-            record::insert_cd(&state, spec, recorded, may_use)
+        let is_there = controller.state().storage(&file.storage).is_ok();
+        let storage = match request.storage.as_str() {
+            "" if is_there => file.storage.as_str(),
+            wanted => wanted,
         };
-        restore.notes.extend(missing);
-        let Some(cd) = cd_in(spec, is_second) else {
-            return;
+        let volume =
+            new_volumes::volume(file.kind, &name, storage, &format!("backup {}", backup.id));
+        let keying = if file.is_encrypted || file.is_writable {
+            Keying::new_if(file.is_encrypted || is_vm_encrypted)
+        } else {
+            Keying::Same(None)
         };
-        let Some(node) = possible_node(&self.controller, spec) else { return };
-        // If the inspection itself fails, assume that the CD is still there.
-        let problems = agents::inspect_in_detail(&self.controller, &node, spec).await;
-        if problems.unwrap_or_default().iter().any(|problem| Path::new(&problem.path) == cd.path) {
-            take_cd(spec, is_second);
-            restore.notes.push(record::missing_cd(&spec.name, recorded));
+        let target = new
+            .add_with(&file.name, (new_volumes::for_vm(volume, vm, bytes), keying), Some(&vm.spec))
+            .await?
+            .file;
+        *paths(&mut vm.spec)[index] = target.path.clone().into();
+        new.finished.insert(target.path.clone(), bytes);
+        let on_demand = file.is_writable && file.kind == VolumeKind::Disk && is_instant(request);
+        if on_demand {
+            let mark = vm.profile.restoring.get_or_insert_with(|| Restoring {
+                repository: access.name.clone(),
+                backup: backup.id.clone(),
+                files: Default::default(),
+                error: None,
+            });
+            mark.files.insert(target.path.clone(), file.name.clone());
         }
+        targets.push((
+            v1::RestoreTarget { name: file.name.clone(), file: Some(target), on_demand, resumable },
+            bytes,
+        ));
     }
-
-    /// Records a volume for each file of the backup, and has a data mover write the file. Skips a file if the restored
-    /// VM reuses the original.
-    pub(super) async fn write_files(
-        &self,
-        Restore { access, request, backup, vm, files, .. }: &mut Restore,
-        new: &mut NewVolumes,
-        task: &Task,
-    ) -> Result<(), Status> {
-        let step = format!("restoring {}", vm.spec.name);
-        task.progress.step(&step);
-        let resumable = task.writes_resumably().await?;
-        // A backup may be older than the encryption of its VM.
-        let ids = [Ok(vm.id), backup.vm_id.parse()];
-        let is_vm_encrypted =
-            ids.iter().flatten().any(|id| self.controller.state().was_last_encrypted(*id));
-        let mut targets = Vec::new();
-        for (index, file) in files.iter().enumerate() {
-            if file.is_reused {
-                continue;
-            }
-            let stored = backup.files.iter().find(|stored| stored.name == file.name);
-            let bytes = stored.ok_or_else(|| record::unreadable("a file is missing"))?.bytes;
-            let is_free = self.controller.state().find_volume(file.kind, &file.volume).is_none();
-            let is_own = request.name.is_empty() && file.kind == VolumeKind::Disk;
-            let name = if is_own && is_free && check_name("disk", &file.volume).is_ok() {
-                file.volume.clone()
-            } else {
-                self.volume_name(file.kind, &vm.spec.name)
+    let node = mover::node_for(controller, &vm.spec).await?;
+    let total_bytes = targets.iter().filter(|it| !it.0.on_demand).map(|it| it.1).sum();
+    // Each large file has a job of its own, so that a file which is complete need not be written again after a
+    // leader change.
+    let (large, small): (Vec<_>, Vec<_>) =
+        targets.into_iter().partition(|(it, bytes)| !it.on_demand && *bytes >= OWN_JOB_BYTES_MIN);
+    let mut done_bytes = 0;
+    for batch in large.into_iter().map(|it| vec![it]).chain([small]).filter(|it| !it.is_empty()) {
+        let bytes: u64 = batch.iter().filter(|it| !it.0.on_demand).map(|it| it.1).sum();
+        let targets = Vec::from_iter(batch.into_iter().map(|it| it.0));
+        let written = format!(
+            "write {}",
+            Vec::from_iter(targets.iter().map(|it| it.name.as_str())).join(", ")
+        );
+        if task.recall::<()>(&written).is_none() {
+            let job = Job::Restore(v1::RestoreJob { backup_id: backup.id.clone(), targets });
+            // Do not forward the mover's progress reports as they are: they use the name that the VM had in the
+            // backup, and count only the bytes that the repository stores. Scale them to the size of the files
+            // instead.
+            let relay = |output| {
+                if let Output::Progress(report) = output {
+                    let part = (u128::from(bytes) * u128::from(report.bytes))
+                        .checked_div(report.total_bytes.into());
+                    task.progress.report(&step, done_bytes + part.unwrap_or(0) as u64, total_bytes);
+                }
             };
-            let is_there = self.controller.state().storage(&file.storage).is_ok();
-            let storage = match request.storage.as_str() {
-                "" if is_there => file.storage.as_str(),
-                wanted => wanted,
+            let write = || async {
+                Mover::on(controller, &node, access, job.clone()).await?.drain(relay).await
             };
-            let volume =
-                new_volumes::volume(file.kind, &name, storage, &format!("backup {}", backup.id));
-            let keying = if file.is_encrypted || file.is_writable {
-                Keying::new_if(file.is_encrypted || is_vm_encrypted)
-            } else {
-                Keying::Same(None)
-            };
-            let target = new
-                .add_with(
-                    &file.name,
-                    (new_volumes::for_vm(volume, vm, bytes), keying),
-                    Some(&vm.spec),
-                )
-                .await?
-                .file;
-            *paths(&mut vm.spec)[index] = target.path.clone().into();
-            new.finished.insert(target.path.clone(), bytes);
-            let on_demand =
-                file.is_writable && file.kind == VolumeKind::Disk && is_instant(request);
-            if on_demand {
-                let mark = vm.profile.restoring.get_or_insert_with(|| Restoring {
-                    repository: access.name.clone(),
-                    backup: backup.id.clone(),
-                    files: Default::default(),
-                    error: None,
-                });
-                mark.files.insert(target.path.clone(), file.name.clone());
-            }
-            targets.push((
-                v1::RestoreTarget {
-                    name: file.name.clone(),
-                    file: Some(target),
-                    on_demand,
-                    resumable,
-                },
-                bytes,
-            ));
+            task.despite_last_leader(write).await?;
+            task.note(Step::new(written, &())).await?;
         }
-        let node = mover::node_for(&self.controller, &vm.spec).await?;
-        let total_bytes = targets.iter().filter(|it| !it.0.on_demand).map(|it| it.1).sum();
-        // Each large file has a job of its own, so that a file which is complete need not be written again after a
-        // leader change.
-        let (large, small): (Vec<_>, Vec<_>) = targets
-            .into_iter()
-            .partition(|(it, bytes)| !it.on_demand && *bytes >= OWN_JOB_BYTES_MIN);
-        let mut done_bytes = 0;
-        for batch in large.into_iter().map(|it| vec![it]).chain([small]).filter(|it| !it.is_empty())
-        {
-            let bytes: u64 = batch.iter().filter(|it| !it.0.on_demand).map(|it| it.1).sum();
-            let targets = Vec::from_iter(batch.into_iter().map(|it| it.0));
-            let written = format!(
-                "write {}",
-                Vec::from_iter(targets.iter().map(|it| it.name.as_str())).join(", ")
-            );
-            if task.recall::<()>(&written).is_none() {
-                let job = Job::Restore(v1::RestoreJob { backup_id: backup.id.clone(), targets });
-                // Do not forward the mover's progress reports as they are: they use the name that the VM had in the
-                // backup, and count only the bytes that the repository stores. Scale them to the size of the files
-                // instead.
-                let relay = |output| {
-                    if let Output::Progress(report) = output {
-                        let part = (u128::from(bytes) * u128::from(report.bytes))
-                            .checked_div(report.total_bytes.into());
-                        task.progress.report(
-                            &step,
-                            done_bytes + part.unwrap_or(0) as u64,
-                            total_bytes,
-                        );
-                    }
-                };
-                let write = || async {
-                    Mover::on(&self.controller, &node, access, job.clone())
-                        .await?
-                        .drain(relay)
-                        .await
-                };
-                task.despite_last_leader(write).await?;
-                task.note(Step::new(written, &())).await?;
-            }
-            done_bytes += bytes;
-        }
-        Ok(())
+        done_bytes += bytes;
     }
+    Ok(())
 }
 
 impl Restore {

@@ -20,7 +20,6 @@ use bellwether_core::{Node, State, Vm};
 use bellwether_proto::v1;
 use bellwether_types::vm::{Hardware, Spec, VmSpec};
 use prost::Message;
-use tonic::{Code, Status};
 
 use self::files::{File, files};
 use self::settings::Settings;
@@ -29,10 +28,17 @@ use super::mover::Access;
 use super::record::{self, Nics};
 use super::service::{Reports, with_names};
 use super::{Activity, damage, repository};
-use crate::base::commit::{confirm, refusal};
-use crate::scope::handler::AdminApi;
+use crate::backup::restore::commit::{complete_restore, settle_after_last_leader};
+use crate::backup::restore::files::{plan_files, write_files};
+use crate::backup::restore::start::start_restored;
+use crate::base::commit::{confirm, refusal, require_catalog};
+use crate::base::controller::Controller;
+use crate::base::error::{Error, ErrorKind};
+use crate::scope::{Requester, Scope};
 use crate::storage::new_volumes::NewVolumes;
+use crate::tasks::job::run_task;
 use crate::tasks::{self, Begin, Task, job};
+use crate::vms::rules::admit;
 
 /// One restore.
 struct Restore {
@@ -86,14 +92,14 @@ impl Restore {
 
 /// Finds the VM that a resumed restore creates or changes. Unlike [`target`], it uses what the task recorded, because
 /// the VM's name may belong to another VM by now.
-fn target_as_begun<'a>(state: &'a State, task: &Task) -> Result<(String, Option<&'a Vm>), Status> {
+fn target_as_begun<'a>(state: &'a State, task: &Task) -> Result<(String, Option<&'a Vm>), Error> {
     let found = |target: &Target| match target {
         Target::Vm(id) => state.vms.get(id).map(|vm| (vm.spec.name.clone(), Some(vm))),
         Target::NewVm(name) => Some((name.clone(), None)),
         _ => None,
     };
     task.read(|work| work.targets.iter().find_map(found))
-        .ok_or_else(|| Status::not_found("the VM was deleted"))
+        .ok_or_else(|| Error::not_found("the VM was deleted"))
 }
 
 fn nics(request: &v1::RestoreBackupRequest, is_replacing: bool) -> Nics {
@@ -114,10 +120,10 @@ fn check_source(
     Access { repository, .. }: &Access,
     request: &v1::RestoreBackupRequest,
     backup: &v1::Backup,
-) -> Result<(), Status> {
+) -> Result<(), Error> {
     let is_named = request.choice.as_ref().is_some_and(|choice| !choice.id.is_empty());
     if !is_named && repository.damaged.contains(&backup.id) {
-        return Err(Status::failed_precondition(format!(
+        return Err(Error::refused(format!(
             "backup {0} was found damaged; choose another with --id from `bell backup list {1}`, \
              or insist with --id {0}",
             backup.id, backup.vm_name
@@ -130,202 +136,211 @@ fn check_source(
     }
 }
 
-pub const RESTORE: tasks::Job = job!(RestoreBackup, AdminApi::restore);
+pub const RESTORE: tasks::Job = job!(RestoreBackup, run_restore);
 
 /// The name of the task step that creates the VM or swaps its disks. The step stores the restore's result so far.
 const RESTORED_STEP: &str = "restored";
 
-impl AdminApi {
-    pub async fn restore_backup(
-        &self,
-        request: v1::RestoreBackupRequest,
-    ) -> Result<Reports, Status> {
-        self.run_task(&RESTORE, &request).await
-    }
+pub async fn restore_backup(
+    controller: &Arc<Controller>,
+    requester: &Requester,
+    request: v1::RestoreBackupRequest,
+) -> Result<Reports, Error> {
+    run_task(controller, requester, &RESTORE, &request).await
+}
 
-    async fn restore(
-        &self,
-        request: v1::RestoreBackupRequest,
-        task: &Arc<Task>,
-    ) -> Result<v1::BackupProgress, Status> {
-        let result = self.restore_and_start(request, task).await;
-        damage::end_read(task, task.value(RESTORED_STEP).is_some()).await;
-        result
-    }
+async fn run_restore(
+    controller: &Controller,
+    requester: &Requester,
+    request: v1::RestoreBackupRequest,
+    task: &Arc<Task>,
+) -> Result<v1::BackupProgress, Error> {
+    let result = restore_and_start(controller, requester, request, task).await;
+    damage::end_read(task, task.value(RESTORED_STEP).is_some()).await;
+    result
+}
 
-    async fn restore_and_start(
-        &self,
-        request: v1::RestoreBackupRequest,
-        task: &Arc<Task>,
-    ) -> Result<v1::BackupProgress, Status> {
-        self.require_catalog()?;
-        let choice = request.choice.clone().unwrap_or_default();
-        let access = Access::of_task(task, &choice.repository)?;
-        if !request.storage.is_empty() {
-            self.controller.state().storage(&request.storage).map_err(refusal)?;
+async fn restore_and_start(
+    controller: &Controller,
+    requester: &Requester,
+    request: v1::RestoreBackupRequest,
+    task: &Arc<Task>,
+) -> Result<v1::BackupProgress, Error> {
+    require_catalog(controller)?;
+    let choice = request.choice.clone().unwrap_or_default();
+    let access = Access::of_task(task, &choice.repository)?;
+    if !request.storage.is_empty() {
+        controller.state().storage(&request.storage).map_err(refusal)?;
+    }
+    let start = request.start;
+    let done = match task.recall(RESTORED_STEP) {
+        None => write_and_commit(controller, &requester.scope, access, request, task).await?,
+        Some(done) => {
+            settle_after_last_leader(controller, &requester.scope, (&access, &request), done, task)
+                .await
         }
-        let start = request.start;
-        let done = match task.recall(RESTORED_STEP) {
-            None => self.write_and_commit(access, request, task).await?,
-            Some(done) => self.settle_after_last_leader((&access, &request), done, task).await,
-        };
-        let vm = done.vm_id.parse().map_err(|_| Status::internal("the restore has no VM"))?;
-        if start {
-            self.start_restored((vm, &done.vm_name), task).await?;
-        }
-        Ok(with_names(&self.controller, done))
+    };
+    let vm = done.vm_id.parse().map_err(|_| Error::internal("the restore has no VM"))?;
+    if start {
+        start_restored(controller, requester, (vm, &done.vm_name), task).await?;
     }
+    Ok(with_names(controller, done))
+}
 
-    async fn write_and_commit(
-        &self,
-        access: Access,
-        request: v1::RestoreBackupRequest,
-        task: &Arc<Task>,
-    ) -> Result<v1::BackupProgress, Status> {
-        let progress = &task.progress;
-        // For an instant restore, first wait for any running prune to end. Such a prune does not know that this restore
-        // uses the backup, and could delete it. A full restore would then just fail, but an instant restore would lose
-        // a running guest's disks.
-        let turn = if is_instant(&request) {
-            Some(
-                task.unless_cancelled(async {
-                    Ok(repository::take_turn(&self.controller, &access.name, progress).await)
-                })
-                .await?,
-            )
-        } else {
-            None
-        };
-        progress.step("opening the backup");
-        // `check_source` needs the list of backups that are being deleted. A backup leaves that list once it is gone,
-        // so read the list before opening the backup; otherwise a deletion that ends in between would be missed.
-        // Confirm the leadership first, so that the list includes the deletions of earlier leaders.
-        confirm(&self.controller).await?;
-        let access = Access::of_task(task, &access.name)?;
-        let choice = request.choice.clone().unwrap_or_default();
-        let (mover, opened) = repository::open(&self.controller, &access, choice, true).await?;
-        let backup = opened.backup.unwrap_or_default();
-        check_source(&access, &request, &backup)?;
-        let _pin = self.controller.part::<Activity>().pin(&access.name, &backup.id);
-        drop((mover, turn));
-        let record =
-            v1::BackedUpVm::decode(opened.specification.as_slice()).map_err(record::unreadable)?;
-        let mut restore = self.draft_restore((access, request, backup), &record, task)?;
-        restore.notes.extend(opened.notes);
-        self.return_to_pool(&mut restore, task).await?;
-        self.plan_files(&mut restore, &record, &opened.unchanged_files).await?;
-        self.check_restore(&restore)?;
-        if is_instant(&restore.request) {
-            let pinned = super::pins::pin(&self.controller, &restore.access, &restore.backup.id);
-            let note = task.unless_cancelled(pinned).await?;
-            restore.notes.extend(note);
-        }
-        task.begin(restore.begin()).await?;
-        let mut new = NewVolumes::of_task(task);
-        let committed =
-            match task.unless_cancelled(self.write_files(&mut restore, &mut new, task)).await {
-                Ok(()) => self.complete_restore(&mut restore, &record, &mut new, task).await,
-                Err(status) => Err(status),
-            };
-        new.settle(committed).await.map(|()| restore.result())
+async fn write_and_commit(
+    controller: &Controller,
+    scope: &Scope,
+    access: Access,
+    request: v1::RestoreBackupRequest,
+    task: &Arc<Task>,
+) -> Result<v1::BackupProgress, Error> {
+    let progress = &task.progress;
+    // For an instant restore, first wait for any running prune to end. Such a prune does not know that this restore
+    // uses the backup, and could delete it. A full restore would then just fail, but an instant restore would lose
+    // a running guest's disks.
+    let turn = if is_instant(&request) {
+        Some(
+            task.unless_cancelled(async {
+                Ok(repository::take_turn(controller, &access.name, progress).await)
+            })
+            .await?,
+        )
+    } else {
+        None
+    };
+    progress.step("opening the backup");
+    // `check_source` needs the list of backups that are being deleted. A backup leaves that list once it is gone,
+    // so read the list before opening the backup; otherwise a deletion that ends in between would be missed.
+    // Confirm the leadership first, so that the list includes the deletions of earlier leaders.
+    confirm(controller).await?;
+    let access = Access::of_task(task, &access.name)?;
+    let choice = request.choice.clone().unwrap_or_default();
+    let (mover, opened) = repository::open(controller, &access, choice, true).await?;
+    let backup = opened.backup.unwrap_or_default();
+    check_source(&access, &request, &backup)?;
+    let _pin = controller.part::<Activity>().pin(&access.name, &backup.id);
+    drop((mover, turn));
+    let record =
+        v1::BackedUpVm::decode(opened.specification.as_slice()).map_err(record::unreadable)?;
+    let mut restore = draft_restore(controller, (access, request, backup), &record, task)?;
+    restore.notes.extend(opened.notes);
+    return_to_pool(controller, &mut restore, task).await?;
+    plan_files(controller, scope, &mut restore, &record, &opened.unchanged_files).await?;
+    check_restore(controller, &restore)?;
+    if is_instant(&restore.request) {
+        let pinned = super::pins::pin(controller, &restore.access, &restore.backup.id);
+        let note = task.unless_cancelled(pinned).await?;
+        restore.notes.extend(note);
     }
+    task.begin(restore.begin()).await?;
+    let mut new = NewVolumes::of_task(task);
+    let committed = match task
+        .unless_cancelled(write_files(controller, &mut restore, &mut new, task))
+        .await
+    {
+        Ok(()) => complete_restore(controller, scope, &mut restore, &record, &mut new, task).await,
+        Err(error) => Err(error),
+    };
+    new.settle(committed).await.map(|()| restore.result())
+}
 
-    fn draft_restore(
-        &self,
-        (access, request, backup): (Access, v1::RestoreBackupRequest, v1::Backup),
-        record: &v1::BackedUpVm,
-        task: &Task,
-    ) -> Result<Restore, Status> {
-        let state = self.controller.state();
-        let (name, existing) = &if task.is_resumed {
-            target_as_begun(&state, task)?
-        } else {
-            target(&state, &request, &backup)?
-        };
-        let revived = record::revive(
-            &state,
-            record,
-            (task.new_vm_id(0), name),
-            nics(&request, existing.is_some()),
-        );
-        let (mut vm, forwards, mut notes) = revived.map_err(|status| match status.code() {
-            Code::DataLoss => record::unreadable(status.message()),
-            _ => status,
+fn draft_restore(
+    controller: &Controller,
+    (access, request, backup): (Access, v1::RestoreBackupRequest, v1::Backup),
+    record: &v1::BackedUpVm,
+    task: &Task,
+) -> Result<Restore, Error> {
+    let state = controller.state();
+    let (name, existing) = &if task.is_resumed {
+        target_as_begun(&state, task)?
+    } else {
+        target(&state, &request, &backup)?
+    };
+    let revived = record::revive(
+        &state,
+        record,
+        (task.new_vm_id(0), name),
+        nics(&request, existing.is_some()),
+    );
+    let (mut vm, forwards, mut notes) = revived.map_err(|status| match status.kind() {
+        ErrorKind::Damaged => record::unreadable(status.message()),
+        _ => status,
+    })?;
+    let quarantine = vm.profile.quarantine.take();
+    if let Some(old) = *existing {
+        state.check_replaceable(old).map_err(refusal)?;
+        vm = Vm { spec: replaced(&old.spec, vm.spec), ..old.clone() };
+        vm.spec.validate().map_err(|error| {
+            Error::refused(format!("{error}; restore under another name with --as NEW"))
         })?;
-        let quarantine = vm.profile.quarantine.take();
-        if let Some(old) = *existing {
-            state.check_replaceable(old).map_err(refusal)?;
-            vm = Vm { spec: replaced(&old.spec, vm.spec), ..old.clone() };
-            vm.spec.validate().map_err(|error| {
-                Status::failed_precondition(format!(
-                    "{error}; restore under another name with --as NEW"
-                ))
-            })?;
-            vm.profile.restoring = None;
-            notes.clear();
-        }
-        let files = files(record, &vm.spec);
-        let settings = Settings::new(&backup, record, quarantine, forwards);
-        let is_replacing = existing.is_some();
-        Ok(Restore {
-            access,
-            request,
-            backup,
-            vm,
-            is_replacing,
-            is_test: false,
-            files,
-            settings,
-            notes,
-        })
+        vm.profile.restoring = None;
+        notes.clear();
     }
+    let files = files(record, &vm.spec);
+    let settings = Settings::new(&backup, record, quarantine, forwards);
+    let is_replacing = existing.is_some();
+    Ok(Restore {
+        access,
+        request,
+        backup,
+        vm,
+        is_replacing,
+        is_test: false,
+        files,
+        settings,
+        notes,
+    })
+}
 
-    /// Puts a deleted VM back into its pool. A quota does not prevent a restore: the VM then stays outside, with a note.
-    async fn return_to_pool(&self, restore: &mut Restore, task: &Task) -> Result<(), Status> {
-        if restore.is_replacing || !restore.request.name.is_empty() {
-            return Ok(());
-        }
-        let (pool, has_room) = {
-            let (state, backup) = (self.controller.state(), &restore.backup);
-            let pool = backup.vm_id.parse().ok().and_then(|id| state.pool_of_deleted(id));
-            let Some(pool) = pool else { return Ok(()) };
-            let bytes = backup.files.iter().map(|it| it.bytes).fold(0, u64::saturating_add);
-            let growth = restore.vm.share().plus(Amounts::disk(bytes));
-            (pool.to_owned(), state.check_quota(pool, growth).is_ok())
-        };
-        // For a resumed restore, its own disks already count against the quota.
-        if task.once("fits its pool", has_room).await? {
-            restore.vm.profile.pool = pool;
-        } else {
-            restore.notes.push(format!(
-                "the VM is in no pool, because it exceeds the quota of pool {pool}; make room, and run `bell pool add`"
-            ));
-        }
-        Ok(())
+/// Puts a deleted VM back into its pool. A quota does not prevent a restore: the VM then stays outside, with a note.
+async fn return_to_pool(
+    controller: &Controller,
+    restore: &mut Restore,
+    task: &Task,
+) -> Result<(), Error> {
+    if restore.is_replacing || !restore.request.name.is_empty() {
+        return Ok(());
     }
+    let (pool, has_room) = {
+        let (state, backup) = (controller.state(), &restore.backup);
+        let pool = backup.vm_id.parse().ok().and_then(|id| state.pool_of_deleted(id));
+        let Some(pool) = pool else { return Ok(()) };
+        let bytes = backup.files.iter().map(|it| it.bytes).fold(0, u64::saturating_add);
+        let growth = restore.vm.share().plus(Amounts::disk(bytes));
+        (pool.to_owned(), state.check_quota(pool, growth).is_ok())
+    };
+    // For a resumed restore, its own disks already count against the quota.
+    if task.once("fits its pool", has_room).await? {
+        restore.vm.profile.pool = pool;
+    } else {
+        restore.notes.push(format!(
+            "the VM is in no pool, because it exceeds the quota of pool {pool}; make room, and run `bell pool add`"
+        ));
+    }
+    Ok(())
+}
 
-    /// Checks in advance that the final commit and the VM's start would be accepted.
-    fn check_restore(&self, restore: &Restore) -> Result<(), Status> {
-        let (state, Restore { vm, request, .. }) = (self.controller.state(), restore);
-        if !restore.is_replacing {
-            state.check_new_vm(vm).map_err(refusal)?;
-            if state.check_macs_free(vm.id, &vm.spec, &[]).is_err() {
-                return Err(Status::failed_precondition(format!(
-                    "another VM has a MAC address that {} had; restore it with new addresses with --as NEW",
-                    vm.spec.name
-                )));
-            }
+/// Checks in advance that the final commit and the VM's start would be accepted.
+fn check_restore(controller: &Controller, restore: &Restore) -> Result<(), Error> {
+    let (state, Restore { vm, request, .. }) = (controller.state(), restore);
+    if !restore.is_replacing {
+        state.check_new_vm(vm).map_err(refusal)?;
+        if state.check_macs_free(vm.id, &vm.spec, &[]).is_err() {
+            return Err(Error::refused(format!(
+                "another VM has a MAC address that {} had; restore it with new addresses with --as NEW",
+                vm.spec.name
+            )));
         }
-        let can_fill = |node: &Node| {
-            vm.spec.may_run_on(node.id) && node.is_online() && node.lacking_for_restore().is_none()
-        };
-        if is_instant(request) && !state.nodes.values().any(can_fill) {
-            return Err(Status::failed_precondition(
-                "no online node that may run the VM supports instant restore; upgrade one, or use --copy-first",
-            ));
-        }
-        if request.start { self.admit(vm) } else { Ok(()) }
     }
+    let can_fill = |node: &Node| {
+        vm.spec.may_run_on(node.id) && node.is_online() && node.lacking_for_restore().is_none()
+    };
+    if is_instant(request) && !state.nodes.values().any(can_fill) {
+        return Err(Error::refused(
+            "no online node that may run the VM supports instant restore; upgrade one, or use --copy-first",
+        ));
+    }
+    if request.start { admit(controller, vm) } else { Ok(()) }
 }
 
 /// Returns the specification `old` with the backup's disks and the settings that go with them. The machine type and its

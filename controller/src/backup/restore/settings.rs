@@ -12,12 +12,15 @@ use bellwether_core::vm::profile::{Attachment, ProfileChange, Quarantine};
 use bellwether_core::{State, Vm, all_nics};
 use bellwether_proto::v1;
 use bellwether_types::VmId;
-use tonic::Status;
 
 use crate::backup::record::WITHOUT_NICS;
+use crate::base::commit::change_profile;
+use crate::base::controller::Controller;
+use crate::base::error::Error;
 use crate::base::files;
-use crate::scope::handler::AdminApi;
+use crate::scope::Scope;
 use crate::storage::new_volumes::{NewVolumes, Target};
+use crate::storage::volumes::worker_for;
 use crate::vms::cloud_init;
 use crate::vms::provision::fill_seed;
 
@@ -49,23 +52,23 @@ impl Settings {
     /// that the seed was written for. `is_copy` means that the VM is a new one under another name.
     pub async fn renew_seed(
         &self,
-        api: &AdminApi,
+        controller: &Controller,
         (vm, is_copy): (&Vm, bool),
         new: &mut NewVolumes,
-    ) -> Result<Option<String>, Status> {
+    ) -> Result<Option<String>, Error> {
         let first_mac = all_nics(vm).first().map(|(mac, _)| mac.to_string());
         // A changed MAC address calls for a new cloud-init seed, except when restoring into the original VM. There, the
         // new seed would have the instance ID that the guest already knows, so cloud-init would change nothing.
         let has_other_nic =
             self.original != Some(vm.id) && first_mac.is_some() && first_mac != self.first_mac;
         let is_seed = |path: &&String| {
-            let state = api.controller.state();
+            let state = controller.state();
             state.volume_at(Path::new(path)).is_some_and(|it| it.kind == VolumeKind::Seed)
         };
         let seed = new.finished.keys().find(is_seed).cloned();
         let Some(path) = seed.filter(|_| is_copy || has_other_nic) else { return Ok(None) };
-        let files = cloud_init::identity(&api.controller.state(), vm, &v1::CloudInit::default())?;
-        let (worker, file) = api.worker_for(&path, Some(&vm.spec)).await?;
+        let files = cloud_init::identity(&controller.state(), vm, &v1::CloudInit::default())?;
+        let (worker, file) = worker_for(controller, &path, Some(&vm.spec)).await?;
         fill_seed(new, Target { file, worker }, files, &path).await?;
         Ok(Some(format!(
             "the guest gets a new cloud-init identity: the host name {}, new SSH host keys, and DHCP",
@@ -84,20 +87,24 @@ impl Settings {
     /// quarantined before it gets the restored disks.
     pub async fn quarantine(
         &self,
-        api: &AdminApi,
+        controller: &Controller,
         vm: &mut Vm,
         by: &str,
-    ) -> Result<Option<String>, Status> {
-        let quarantine = self.inherited_quarantine(&api.controller.state());
+    ) -> Result<Option<String>, Error> {
+        let quarantine = self.inherited_quarantine(&controller.state());
         if quarantine.is_none() || vm.profile.quarantine.is_some() {
             return Ok(None);
         }
-        let exists = api.controller.state().vms.contains_key(&vm.id);
+        let exists = controller.state().vms.contains_key(&vm.id);
         if exists {
-            api.change_profile(vm, ProfileChange::SetQuarantine { quarantine, by: by.into() })
-                .await?;
+            change_profile(
+                controller,
+                vm,
+                ProfileChange::SetQuarantine { quarantine, by: by.into() },
+            )
+            .await?;
         } else if vm.spec.nics.iter().any(|nic| !nic.options.tap.is_empty()) {
-            return Err(Status::failed_precondition(format!(
+            return Err(Error::refused(format!(
                 "the backup is of a quarantined VM, and its NIC on a tap device cannot be quarantined; {WITHOUT_NICS}"
             )));
         } else {
@@ -110,22 +117,27 @@ impl Settings {
     }
 
     /// Recreates the port forwards that the backup recorded for the VM, and returns a note for each one that failed.
-    pub async fn forward_ports(&self, api: &AdminApi, vm: VmId) -> Vec<String> {
+    pub async fn forward_ports(
+        &self,
+        controller: &Controller,
+        scope: &Scope,
+        vm: VmId,
+    ) -> Vec<String> {
         let mut notes = Vec::new();
         for Forward { network, is_udp, port, to_port } in self.forwards.clone() {
             let forward = PortForward { is_udp, port, vm, to_port };
             let has_it =
                 |network: &Network| network.overlay.iter().any(|it| it.forwards.contains(&forward));
-            if api.controller.state().network(&network).is_ok_and(has_it) {
+            if controller.state().network(&network).is_ok_and(has_it) {
                 continue;
             }
             let added = async {
-                api.scope.require(Permission::NetworkManage, "", "forwarding a port")?;
+                scope.require(Permission::NetworkManage, "", "forwarding a port")?;
                 let change = CatalogChange::AddForward { name: network, forward };
-                files::change(&api.controller, change).await
+                files::change(controller, change).await
             };
-            if let Err(status) = added.await {
-                let (protocol, why) = (forward.protocol(), status.message());
+            if let Err(error) = added.await {
+                let (protocol, why) = (forward.protocol(), error.message());
                 notes
                     .push(format!("the forward of {protocol} port {port} was not restored: {why}"));
             }
@@ -134,17 +146,14 @@ impl Settings {
     }
 }
 
-impl AdminApi {
-    /// Returns a note for each IP address that the VM requested but did not get.
-    pub(super) fn changed_addresses(&self, asked: &Vm) -> Vec<String> {
-        let state = self.controller.state();
-        let note = |Attachment { mac, network, address }: &Attachment| {
-            let (old, new) =
-                ((*address)?, state.vms.get(&asked.id)?.profile.attachment(*mac)?.address?);
-            (old != new).then(|| {
-                format!("its address on network {network} is {new}, because {old} is taken")
-            })
-        };
-        asked.profile.attachments.iter().filter_map(note).collect()
-    }
+/// Returns a note for each IP address that the VM requested but did not get.
+pub(super) fn changed_addresses(controller: &Controller, asked: &Vm) -> Vec<String> {
+    let state = controller.state();
+    let note = |Attachment { mac, network, address }: &Attachment| {
+        let (old, new) =
+            ((*address)?, state.vms.get(&asked.id)?.profile.attachment(*mac)?.address?);
+        (old != new)
+            .then(|| format!("its address on network {network} is {new}, because {old} is taken"))
+    };
+    asked.profile.attachments.iter().filter_map(note).collect()
 }

@@ -7,7 +7,8 @@ use bellwether_core::storage::catalog::VolumeKind;
 use bellwether_core::{State, Vm, version};
 use bellwether_proto::v1;
 use bellwether_types::vm::DiskSpec;
-use tonic::Status;
+
+use crate::base::error::Error;
 
 /// Returns the name of the VM to restore into, and the VM itself if it already exists.
 ///
@@ -17,7 +18,7 @@ pub(super) fn target<'a>(
     state: &'a State,
     request: &v1::RestoreBackupRequest,
     backup: &v1::Backup,
-) -> Result<(String, Option<&'a Vm>), Status> {
+) -> Result<(String, Option<&'a Vm>), Error> {
     let typed = request.choice.as_ref().map_or("", |choice| &choice.vm);
     let name = if !request.name.is_empty() {
         &request.name
@@ -30,14 +31,14 @@ pub(super) fn target<'a>(
     let name = &vm.spec.name;
     if request.name.is_empty() && vm.id.to_string() != backup.vm_id {
         let owner = if backup.vm_exists { &backup.vm_name } else { &backup.vm_id };
-        return Err(Status::already_exists(format!(
+        return Err(Error::already_exists(format!(
             "a VM named {name} already exists, and backup {} is of another VM ({owner}); restore it under another \
              name with --as NEW, or give its disks to VM {name} with --as {name} --replace",
             backup.id
         )));
     }
     if !request.replace {
-        return Err(Status::already_exists(format!(
+        return Err(Error::already_exists(format!(
             "a VM named {name} already exists; restore under another name with --as NEW, or stop the VM \
              and give it the restored disks with --replace"
         )));

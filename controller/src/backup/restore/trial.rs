@@ -23,22 +23,31 @@ use bellwether_types::capability::NETWORKS;
 use bellwether_types::{RestartPolicy, VmId};
 use prost::Message;
 use tokio::time::{Instant, sleep};
-use tonic::{Code, Status};
 
 use super::RESTORED_STEP;
 use super::start::STARTED_STEP;
 use crate::backup::mover::{self, Access};
+use crate::backup::restore::files::{plan_files, write_files};
+use crate::backup::restore::start::start_restored;
+use crate::backup::restore::{check_restore, draft_restore};
 use crate::backup::service::Reports;
 use crate::backup::{self, damage, record, repository};
 use crate::base::agents;
 use crate::base::clock::wall_ms;
 use crate::base::commit::refusal;
-use crate::scope::handler::AdminApi;
+use crate::base::controller::Controller;
+use crate::base::error::{Error, ErrorKind};
+use crate::network::service::{create_network, delete_network};
+use crate::scope::Requester;
+use crate::scope::lookup::find_vm;
 use crate::storage::new_volumes::NewVolumes;
+use crate::tasks::job::run_task;
 use crate::tasks::{self, Begin, Step, Task, job};
+use crate::vms::provision::commit_provision;
 use crate::vms::temporary;
+use crate::vms::temporary::{check_can_test, delete_test_vm, mark_test_vm, unless_interrupted};
 
-pub const TEST: tasks::Job = job!(TestRestore, AdminApi::boot_backup);
+pub const TEST: tasks::Job = job!(TestRestore, boot_backup);
 
 const WAIT_S_DEFAULT: u32 = 600;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -48,81 +57,83 @@ const RECORDED_STEP: &str = "recorded";
 /// Its value is the error of a test that says nothing about the backup.
 const INCONCLUSIVE_STEP: &str = "inconclusive";
 
-impl AdminApi {
-    pub async fn test_restore(&self, request: v1::TestRestoreRequest) -> Result<Reports, Status> {
-        backup::require_recovery(&self.controller)?;
-        check_test_wait(request.wait_s).map_err(refusal)?;
-        self.check_can_test()?;
-        self.run_task(&TEST, &request).await
-    }
+pub async fn test_restore(
+    controller: &Arc<Controller>,
+    requester: &Requester,
+    request: v1::TestRestoreRequest,
+) -> Result<Reports, Error> {
+    backup::require_recovery(controller)?;
+    check_test_wait(request.wait_s).map_err(refusal)?;
+    check_can_test(controller)?;
+    run_task(controller, requester, &TEST, &request).await
+}
 
-    async fn boot_backup(
-        &self,
-        request: v1::TestRestoreRequest,
-        task: &Arc<Task>,
-    ) -> Result<v1::BackupProgress, Status> {
-        let name = format!("{}{}", temporary::RESTORE_TEST_PREFIX, task.suffix());
-        let (backup, mut notes) = match task.recall(BACKUP_STEP) {
-            Some(backup) => (backup, Vec::new()),
-            None => self.begin_trial(&request, &name, task).await?,
-        };
-        // The caller needs the rights for a restore, but none for the network or the clean-up.
-        let own = Self { by: self.by.clone(), ..Self::new(Arc::clone(&self.controller)) };
-        let trial = Trial { caller: self, own, task, name, id: task.new_vm_id(0), backup };
-        let wait_s = if request.wait_s == 0 { WAIT_S_DEFAULT } else { request.wait_s };
-        let error = if let Some(error) = task.recall::<String>(RECORDED_STEP) {
-            Ok(error)
-        } else if let Some(error) = task.recall::<String>(INCONCLUSIVE_STEP) {
-            Err(Status::failed_precondition(error))
-        } else {
-            trial.record(Box::pin(trial.boot(wait_s, &mut notes)).await).await
-        };
-        damage::end_read(task, task.value(RESTORED_STEP).is_some()).await;
-        let outcome = error.and_then(|it: String| {
-            if it.is_empty() { Ok(()) } else { Err(Status::failed_precondition(it)) }
-        });
-        match (outcome, trial.clean_up().await) {
-            (Ok(()), Ok(())) => Ok(v1::BackupProgress {
-                backups: vec![trial.backup],
-                backup_count: 1,
-                notes,
-                ..<_>::default()
-            }),
-            (Err(status), Ok(())) => {
-                if task.recall::<String>(RECORDED_STEP).is_some() {
-                    task.mark_reported();
-                }
-                Err(status)
+async fn boot_backup(
+    controller: &Controller,
+    requester: &Requester,
+    request: v1::TestRestoreRequest,
+    task: &Arc<Task>,
+) -> Result<v1::BackupProgress, Error> {
+    let name = format!("{}{}", temporary::RESTORE_TEST_PREFIX, task.suffix());
+    let (backup, mut notes) = match task.recall(BACKUP_STEP) {
+        Some(backup) => (backup, Vec::new()),
+        None => begin_trial(controller, &request, &name, task).await?,
+    };
+    // The caller needs the rights for a restore, but none for the network or the clean-up.
+    let own = Requester::unlimited(requester.by.clone());
+    let trial = Trial { caller: requester, own, task, name, id: task.new_vm_id(0), backup };
+    let wait_s = if request.wait_s == 0 { WAIT_S_DEFAULT } else { request.wait_s };
+    let error = if let Some(error) = task.recall::<String>(RECORDED_STEP) {
+        Ok(error)
+    } else if let Some(error) = task.recall::<String>(INCONCLUSIVE_STEP) {
+        Err(Error::refused(error))
+    } else {
+        trial.record(Box::pin(trial.boot(wait_s, &mut notes)).await).await
+    };
+    damage::end_read(task, task.value(RESTORED_STEP).is_some()).await;
+    let outcome =
+        error.and_then(|it: String| if it.is_empty() { Ok(()) } else { Err(Error::refused(it)) });
+    match (outcome, trial.clean_up().await) {
+        (Ok(()), Ok(())) => Ok(v1::BackupProgress {
+            backups: vec![trial.backup],
+            backup_count: 1,
+            notes,
+            ..<_>::default()
+        }),
+        (Err(status), Ok(())) => {
+            if task.recall::<String>(RECORDED_STEP).is_some() {
+                task.mark_reported();
             }
-            (outcome, Err(left)) => {
-                let outcome =
-                    outcome.err().map_or("the test passed".into(), |it| it.message().to_owned());
-                Err(Status::failed_precondition(format!("{outcome}; {}", left.message())))
-            }
+            Err(status)
         }
-    }
-
-    async fn begin_trial(
-        &self,
-        request: &v1::TestRestoreRequest,
-        name: &str,
-        task: &Task,
-    ) -> Result<(v1::Backup, Vec<String>), Status> {
-        let choice = request.choice.clone().unwrap_or_default();
-        let access = Access::to(&self.controller, &choice.repository)?;
-        task.progress.step("opening the repository");
-        let (_, opened) = repository::open(&self.controller, &access, choice, false).await?;
-        let backup = task.once(BACKUP_STEP, opened.backup.unwrap_or_default()).await?;
-        let subject = format!("restore test of VM {} from backup {}", backup.vm_name, backup.id);
-        let mut begin = Begin { subject, ..access.begin("", request.encode_to_vec()) };
-        begin.targets.extend([Target::NewVm(name.into()), Target::Backup(backup.id.clone())]);
-        task.begin(begin).await.map(|()| (backup, opened.notes))
+        (outcome, Err(left)) => {
+            let outcome =
+                outcome.err().map_or("the test passed".into(), |it| it.message().to_owned());
+            Err(Error::refused(format!("{outcome}; {}", left.message())))
+        }
     }
 }
 
+async fn begin_trial(
+    controller: &Controller,
+    request: &v1::TestRestoreRequest,
+    name: &str,
+    task: &Task,
+) -> Result<(v1::Backup, Vec<String>), Error> {
+    let choice = request.choice.clone().unwrap_or_default();
+    let access = Access::to(controller, &choice.repository)?;
+    task.progress.step("opening the repository");
+    let (_, opened) = repository::open(controller, &access, choice, false).await?;
+    let backup = task.once(BACKUP_STEP, opened.backup.unwrap_or_default()).await?;
+    let subject = format!("restore test of VM {} from backup {}", backup.vm_name, backup.id);
+    let mut begin = Begin { subject, ..access.begin("", request.encode_to_vec()) };
+    begin.targets.extend([Target::NewVm(name.into()), Target::Backup(backup.id.clone())]);
+    task.begin(begin).await.map(|()| (backup, opened.notes))
+}
+
 struct Trial<'a> {
-    caller: &'a AdminApi,
-    own: AdminApi,
+    caller: &'a Requester,
+    own: Requester,
     task: &'a Arc<Task>,
     /// The name of the temporary VM, and of its network.
     name: String,
@@ -131,16 +142,19 @@ struct Trial<'a> {
 }
 
 impl Trial<'_> {
-    async fn boot(&self, wait_s: u32, notes: &mut Vec<String>) -> Result<(), Status> {
+    async fn boot(&self, wait_s: u32, notes: &mut Vec<String>) -> Result<(), Error> {
         if self.task.recall::<()>(RESTORED_STEP).is_none() {
             self.restore(notes).await?;
         }
         let run = async {
-            self.own.start_restored((self.id, &self.name), self.task).await?;
+            start_restored(&self.task.controller, &self.own, (self.id, &self.name), self.task)
+                .await?;
             self.await_agent(wait_s).await
         };
         let interruption = |state: &State| self.interruption(state);
-        self.task.unless_cancelled(self.own.unless_interrupted(interruption, run)).await
+        self.task
+            .unless_cancelled(unless_interrupted(&self.task.controller, interruption, run))
+            .await
     }
 
     /// Returns why the test cannot run, if the cause is the cluster and not the backup.
@@ -164,11 +178,12 @@ impl Trial<'_> {
         temporary::lost_node(state, vm)
     }
 
-    async fn restore(&self, notes: &mut Vec<String>) -> Result<(), Status> {
-        let Self { caller: api, task, backup, .. } = self;
+    async fn restore(&self, notes: &mut Vec<String>) -> Result<(), Error> {
+        let Self { caller, task, backup, .. } = self;
+        let controller = &task.controller;
         let access = Access::of_task(task, &backup.repository)?;
         let choice = v1::BackupChoice { id: backup.id.clone(), ..<_>::default() };
-        let (_, opened) = repository::open(&api.controller, &access, choice, false).await?;
+        let (_, opened) = repository::open(controller, &access, choice, false).await?;
         let mut record =
             v1::BackedUpVm::decode(opened.specification.as_slice()).map_err(record::unreadable)?;
         let no_nics = !self.isolate(&mut record).await?;
@@ -183,50 +198,60 @@ impl Trial<'_> {
             copy_first: true,
             ..<_>::default()
         };
-        let mut restore = api.draft_restore((access, request, backup.clone()), &record, task)?;
+        let mut restore =
+            draft_restore(controller, (access, request, backup.clone()), &record, task)?;
         let mut definition =
-            Definition::of(&api.controller.state(), &restore.vm).for_purpose(Purpose::Test);
+            Definition::of(&controller.state(), &restore.vm).for_purpose(Purpose::Test);
         definition.description =
             format!("A temporary copy of VM {}, for a restore test", backup.vm_name);
         (definition.spec.restart, definition.heartbeat_restart_s) = (RestartPolicy::default(), 0);
         restore.vm = definition.into_vm(self.id).0;
         restore.is_test = true;
-        api.mark_test_vm(&mut restore.vm, task);
+        mark_test_vm(controller, &mut restore.vm, task);
         // A quarantine limits the nodes that can run the VM.
-        restore.settings.quarantine(api, &mut restore.vm, &task.by).await?;
+        restore.settings.quarantine(controller, &mut restore.vm, &task.by).await?;
         // No original file is reused, because the backup must be enough by itself.
-        api.plan_files(&mut restore, &record, &[]).await?;
-        api.check_restore(&restore).map_err(|it| Status::resource_exhausted(it.message()))?;
-        let no_node = why_no_node(&api.controller.state(), &restore.vm);
+        plan_files(controller, &caller.scope, &mut restore, &record, &[]).await?;
+        check_restore(controller, &restore).map_err(|it| Error::exhausted(it.message()))?;
+        let no_node = why_no_node(&controller.state(), &restore.vm);
         if let Some(why) = no_node {
-            return Err(Status::resource_exhausted(why));
+            return Err(Error::exhausted(why));
         }
         let mut new = NewVolumes::of_task(task);
         let created = async {
-            task.unless_cancelled(api.write_files(&mut restore, &mut new, task)).await?;
-            restore.settings.renew_seed(api, (&restore.vm, true), &mut new).await?;
-            restore.settings.quarantine(api, &mut restore.vm, &task.by).await?;
-            api.commit_provision(restore.vm, &new, None, Step::new(RESTORED_STEP, &())).await
+            task.unless_cancelled(write_files(controller, &mut restore, &mut new, task)).await?;
+            restore.settings.renew_seed(controller, (&restore.vm, true), &mut new).await?;
+            restore.settings.quarantine(controller, &mut restore.vm, &task.by).await?;
+            commit_provision(controller, restore.vm, &new, None, Step::new(RESTORED_STEP, &()))
+                .await
         };
         let created = created.await;
         new.settle(created).await
     }
 
     /// Moves the recorded NICs to a new, isolated network. Returns false if there are none, or no node could run that.
-    async fn isolate(&self, record: &mut v1::BackedUpVm) -> Result<bool, Status> {
-        let is_possible =
-            self.own.controller.state().nodes.values().any(|it| it.capabilities.contains(NETWORKS));
+    async fn isolate(&self, record: &mut v1::BackedUpVm) -> Result<bool, Error> {
+        let is_possible = self
+            .task
+            .controller
+            .state()
+            .nodes
+            .values()
+            .any(|it| it.capabilities.contains(NETWORKS));
         if record.networks.is_empty() || !is_possible {
             return Ok(false);
         }
         if !(self.task.is_resumed && self.has_network()) {
             let (name, kind) = (self.name.clone(), "isolated".into());
-            self.own
-                .create_network(v1::CreateNetworkRequest { name, kind, ..<_>::default() })
-                .await?;
+            create_network(
+                &self.task.controller,
+                &self.own,
+                v1::CreateNetworkRequest { name, kind, ..<_>::default() },
+            )
+            .await?;
         }
         let bridge =
-            self.own.controller.state().network(&self.name).map_err(refusal)?.bridge.clone();
+            self.task.controller.state().network(&self.name).map_err(refusal)?.bridge.clone();
         for nic in record.spec.iter_mut().flat_map(|it| &mut it.nics) {
             *nic = v1::Nic {
                 bridge: bridge.clone(),
@@ -240,21 +265,19 @@ impl Trial<'_> {
     }
 
     fn has_network(&self) -> bool {
-        self.own.controller.state().network(&self.name).is_ok()
+        self.task.controller.state().network(&self.name).is_ok()
     }
 
-    async fn await_agent(&self, wait_s: u32) -> Result<(), Status> {
+    async fn await_agent(&self, wait_s: u32) -> Result<(), Error> {
         self.task.progress.step("waiting for the guest agent");
         let deadline = Instant::now() + Duration::from_secs(wait_s.into());
         while Instant::now() < deadline {
-            let vm = self.own.find_vm(&self.id.to_string())?;
+            let vm = find_vm(&self.task.controller, &self.own.scope, &self.id.to_string())?;
             if vm.desired != Desired::Running || vm.halted.is_some() {
-                return Err(Status::failed_precondition(
-                    "the guest stopped before its agent answered",
-                ));
+                return Err(Error::refused("the guest stopped before its agent answered"));
             }
             let has_agent = |it: &bellwether_core::state::Runner| {
-                self.own
+                self.task
                     .controller
                     .observed()
                     .report(it.node, vm.id, it.epoch)
@@ -266,46 +289,49 @@ impl Trial<'_> {
             sleep(POLL_INTERVAL).await;
         }
         self.check_node_answers().await?;
-        Err(Status::failed_precondition(format!(
+        Err(Error::refused(format!(
             "the guest agent did not answer within {wait_s} s; check that the guest starts qemu-guest-agent, or allow \
              more time"
         )))
     }
 
     /// Fails if the test VM's node was lost too recently for the cluster to know.
-    async fn check_node_answers(&self) -> Result<(), Status> {
-        let (controller, vm) = (&self.own.controller, self.own.find_vm(&self.id.to_string())?);
+    async fn check_node_answers(&self) -> Result<(), Error> {
+        let (controller, vm) = (
+            &self.task.controller,
+            find_vm(&self.task.controller, &self.own.scope, &self.id.to_string())?,
+        );
         let node = vm.place.runner().and_then(|it| controller.state().nodes.get(&it.node).cloned());
         let Some(node) = node else { return Ok(()) };
         match agents::inspect_in_detail(controller, &node, &vm.spec).await {
             Ok(_) => Ok(()),
-            Err(_) => Err(Status::aborted(format!("node {} is unreachable", node.name))),
+            Err(_) => Err(Error::aborted(format!("node {} is unreachable", node.name))),
         }
     }
 
     /// The test's error, if this failure says nothing about the backup.
-    fn inconclusive(&self, failure: &Status) -> Option<Status> {
-        let state = self.own.controller.state();
-        let why = match failure.code() {
-            Code::PermissionDenied | Code::ResourceExhausted => return Some(failure.clone()),
-            Code::Aborted => failure.message().to_owned(),
+    fn inconclusive(&self, failure: &Error) -> Option<Error> {
+        let state = self.task.controller.state();
+        let why = match failure.kind() {
+            ErrorKind::Denied | ErrorKind::Exhausted => return Some(failure.clone()),
+            ErrorKind::Aborted => failure.message().to_owned(),
             _ => match self.interruption(&state) {
                 Some(why) => why,
                 None if self.task.recall::<u64>(STARTED_STEP).is_some() => return None,
                 None if is_damage(&state, &self.backup, failure) => return None,
                 None => {
                     let text = format!("the test has no result: {}", failure.message());
-                    return Some(Status::failed_precondition(text));
+                    return Some(Error::refused(text));
                 }
             },
         };
-        Some(Status::failed_precondition(format!(
+        Some(Error::refused(format!(
             "the test was interrupted, and has no result: {why}; repeat it later"
         )))
     }
 
     /// Records the outcome with the VM that was backed up, and returns its error, which is empty after a success.
-    async fn record(&self, outcome: Result<(), Status>) -> Result<String, Status> {
+    async fn record(&self, outcome: Result<(), Error>) -> Result<String, Error> {
         let error = match outcome {
             Err(cancelled) if self.task.has_given_up() => return Err(cancelled),
             Err(failure) => {
@@ -321,7 +347,7 @@ impl Trial<'_> {
         };
         let text = error.clone().unwrap_or_default();
         let step = Step::new(RECORDED_STEP, &text);
-        let version = self.own.controller.state().version;
+        let version = self.task.controller.state().version;
         let test = RestoreTest {
             backup: self.backup.id.clone(),
             backup_at: repository::last_backup(version, &self.backup).order(),
@@ -337,16 +363,21 @@ impl Trial<'_> {
         Ok(text)
     }
 
-    async fn clean_up(&self) -> Result<(), Status> {
-        let is_marked = self.own.controller.state().version >= TEST_VMS;
+    async fn clean_up(&self) -> Result<(), Error> {
+        let is_marked = self.task.controller.state().version >= TEST_VMS;
         let also = (self.has_network() && !is_marked)
             .then(|| format!(", and then `bell network delete {}`", self.name));
-        let deleted = self.own.delete_test_vm(self.id, self.task).await;
+        let deleted = delete_test_vm(&self.task.controller, &self.own, self.id, self.task).await;
         deleted.map_err(|it| {
-            Status::aborted(format!("{}{}", it.message(), also.unwrap_or_default()))
+            Error::aborted(format!("{}{}", it.message(), also.unwrap_or_default()))
         })?;
         if self.has_network() {
-            self.own.delete_network(v1::NetworkRequest { name: self.name.clone() }).await?;
+            delete_network(
+                &self.task.controller,
+                &self.own,
+                v1::NetworkRequest { name: self.name.clone() },
+            )
+            .await?;
         }
         Ok(())
     }
@@ -354,7 +385,7 @@ impl Trial<'_> {
 
 /// Whether the backup is the cause of a failure before the test VM's start. A data mover's damage is recorded before
 /// its job fails. Any other error may come from a node, a storage or the way to the repository.
-fn is_damage(state: &State, backup: &v1::Backup, failure: &Status) -> bool {
+fn is_damage(state: &State, backup: &v1::Backup, failure: &Error) -> bool {
     let repository = state.backups.repositories.get(&backup.repository);
     record::is_unreadable(failure) || repository.is_some_and(|it| it.damaged.contains(&backup.id))
 }
@@ -380,11 +411,11 @@ mod tests {
         let mut state = State::default();
         state.backups.repositories.insert("nas".into(), Repository::default());
         let backup = v1::Backup { id: "b".into(), repository: "nas".into(), ..<_>::default() };
-        let failure = Status::failed_precondition("node1: connection refused");
+        let failure = Error::refused("node1: connection refused");
         assert!(!is_damage(&state, &backup, &failure));
         let unreadable = record::unreadable("a file is missing");
         assert!(is_damage(&state, &backup, &unreadable));
-        assert!(!is_damage(&state, &backup, &Status::failed_precondition(unreadable.message())));
+        assert!(!is_damage(&state, &backup, &Error::refused(unreadable.message())));
         let nas = Repository { damaged: ["b".to_owned()].into(), ..Repository::default() };
         state.backups.repositories.insert("nas".into(), nas);
         assert!(is_damage(&state, &backup, &failure));

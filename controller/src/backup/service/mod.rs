@@ -14,51 +14,69 @@ use tonic::Streaming;
 use super::choice;
 use crate::base::controller::Controller;
 use crate::base::rpc::BoxStream;
-use crate::scope::handler::{AdminApi, serve_scoped};
+use crate::base::rpc::Replies;
+use crate::scope::handler::serve_scoped;
 
 pub type Reports = BoxStream<v1::BackupProgress>;
 
 serve_scoped! {
-    impl Backups for AdminApi {
-        type CreateBackupStream = Reports;
-        type ListBackupsStream = BoxStream<v1::Backup>;
-        type VerifyBackupsStream = Reports;
-        type PruneBackupsStream = Reports;
-        type DeleteBackupStream = Reports;
-        type RestoreBackupStream = Reports;
-        type ReadBackupStream = BoxStream<v1::BackupData>;
+    service Backups {
+        type CreateBackupStream = Replies<v1::BackupProgress>;
+        type ListBackupsStream = Replies<v1::Backup>;
+        type VerifyBackupsStream = Replies<v1::BackupProgress>;
+        type PruneBackupsStream = Replies<v1::BackupProgress>;
+        type DeleteBackupStream = Replies<v1::BackupProgress>;
+        type RestoreBackupStream = Replies<v1::BackupProgress>;
+        type ReadBackupStream = Replies<v1::BackupData>;
 
-        fn add_repository(v1::AddRepositoryRequest) -> v1::Repository;
-        fn list_repositories(v1::ListRepositoriesRequest) -> v1::ListRepositoriesReply;
-        fn remove_repository(v1::RepositoryRequest) -> v1::Done;
-        fn create_backup(v1::CreateBackupRequest) -> Reports;
-        fn cancel_backup(v1::CancelBackupRequest) -> v1::Done;
-        fn list_backups(v1::ListBackupsRequest) -> BoxStream<v1::Backup>;
-        fn verify_backups(v1::VerifyBackupsRequest) -> Reports;
-        fn prune_backups(v1::PruneBackupsRequest) -> Reports;
-        fn delete_backup(v1::BackupChoice) -> Reports;
-        fn restore_backup(v1::RestoreBackupRequest) -> Reports;
-        fn read_backup(Streaming<v1::BackupRead>) -> BoxStream<v1::BackupData>;
-        fn set_backup_policy(v1::BackupPolicy) -> v1::BackupPolicy;
-        fn list_backup_policies(v1::ListBackupPoliciesRequest) -> v1::ListBackupPoliciesReply;
-        fn delete_backup_policy(v1::BackupPolicyRequest) -> v1::Done;
-        fn get_backup_status(v1::BackupStatusRequest) -> v1::BackupStatus;
+        fn add_repository(v1::AddRepositoryRequest) -> v1::Repository
+            = repositories::add_repository;
+        fn list_repositories(v1::ListRepositoriesRequest) -> v1::ListRepositoriesReply
+            = repositories::list_repositories;
+        fn remove_repository(v1::RepositoryRequest) -> v1::Done = repositories::remove_repository;
+        fn create_backup(v1::CreateBackupRequest) -> Replies<v1::BackupProgress>
+            = create::create_backup;
+        fn cancel_backup(v1::CancelBackupRequest) -> v1::Done = create::cancel_backup;
+        fn list_backups(v1::ListBackupsRequest) -> Replies<v1::Backup>
+            = repositories::list_backups;
+        fn verify_backups(v1::VerifyBackupsRequest) -> Replies<v1::BackupProgress>
+            = repositories::verify_backups;
+        fn prune_backups(v1::PruneBackupsRequest) -> Replies<v1::BackupProgress>
+            = repositories::prune_backups;
+        fn delete_backup(v1::BackupChoice) -> Replies<v1::BackupProgress>
+            = repositories::delete_backup;
+        fn restore_backup(v1::RestoreBackupRequest) -> Replies<v1::BackupProgress>
+            = crate::backup::restore::restore_backup;
+        fn read_backup(Streaming<v1::BackupRead>) -> Replies<v1::BackupData>
+            = repositories::read_backup;
+        fn set_backup_policy(v1::BackupPolicy) -> v1::BackupPolicy = policies::set_backup_policy;
+        fn list_backup_policies(v1::ListBackupPoliciesRequest) -> v1::ListBackupPoliciesReply
+            = policies::list_backup_policies;
+        fn delete_backup_policy(v1::BackupPolicyRequest) -> v1::Done
+            = policies::delete_backup_policy;
+        fn get_backup_status(v1::BackupStatusRequest) -> v1::BackupStatus
+            = create::get_backup_status;
     }
 }
 
 serve_scoped! {
-    impl BackupRecovery for AdminApi {
-        type CopyBackupsStream = Reports;
-        type TestRestoreStream = Reports;
-        type ListGuestFilesStream = BoxStream<v1::GuestFiles>;
-        type GetGuestFileStream = BoxStream<v1::DataFrame>;
+    service BackupRecovery {
+        type CopyBackupsStream = Replies<v1::BackupProgress>;
+        type TestRestoreStream = Replies<v1::BackupProgress>;
+        type ListGuestFilesStream = Replies<v1::GuestFiles>;
+        type GetGuestFileStream = Replies<v1::DataFrame>;
 
-        fn edit_repository(v1::EditRepositoryRequest) -> v1::EditRepositoryReply;
-        fn copy_backups(v1::CopyBackupsRequest) -> Reports;
-        fn run_backup_policy(v1::BackupPolicyRequest) -> v1::Done;
-        fn test_restore(v1::TestRestoreRequest) -> Reports;
-        fn list_guest_files(v1::GuestFilesRequest) -> BoxStream<v1::GuestFiles>;
-        fn get_guest_file(v1::GuestFilesRequest) -> BoxStream<v1::DataFrame>;
+        fn edit_repository(v1::EditRepositoryRequest) -> v1::EditRepositoryReply
+            = secrets::edit_repository;
+        fn copy_backups(v1::CopyBackupsRequest) -> Replies<v1::BackupProgress>
+            = crate::backup::copy::copy_backups;
+        fn run_backup_policy(v1::BackupPolicyRequest) -> v1::Done
+            = crate::backup::policies::run_backup_policy;
+        fn test_restore(v1::TestRestoreRequest) -> Replies<v1::BackupProgress>
+            = crate::backup::restore::trial::test_restore;
+        fn list_guest_files(v1::GuestFilesRequest) -> Replies<v1::GuestFiles>
+            = files::list_guest_files;
+        fn get_guest_file(v1::GuestFilesRequest) -> Replies<v1::DataFrame> = files::get_guest_file;
     }
 }
 

@@ -1,6 +1,7 @@
 //! RPCs that set, list and delete backup policies. The leader runs them in `backup/policies.rs`.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use bellwether_core::State;
 use bellwether_core::backup::{
@@ -8,124 +9,121 @@ use bellwether_core::backup::{
 };
 use bellwether_proto::v1;
 use bellwether_types::VmId;
-use tonic::Status;
 
 use crate::backup::mover::Access;
 use crate::backup::{self, repository, schedule};
 use crate::base::clock::wall_ms;
-use crate::scope::handler::AdminApi;
-use crate::scope::listing::COMPLETE_LISTS;
+use crate::base::commit::require_catalog;
+use crate::base::controller::Controller;
+use crate::base::error::Error;
+use crate::scope::listing::{COMPLETE_LISTS, run_listing, scan};
+use crate::scope::lookup::find_vm;
+use crate::scope::{Requester, Scope};
 
-impl AdminApi {
-    pub(super) async fn set_backup_policy(
-        &self,
-        wanted: v1::BackupPolicy,
-    ) -> Result<v1::BackupPolicy, Status> {
-        self.require_catalog()?;
-        let (zone, now) = (schedule::time_zone(&wanted.time_zone)?, wall_ms());
-        schedule::check(&wanted.schedule, &zone, now)?;
-        for it in
-            [&wanted.verify_schedule, &wanted.test_schedule].into_iter().filter(|it| !it.is_empty())
-        {
-            schedule::check(it, &zone, now)?;
-        }
-        let copy = SecondCopy {
-            repository: wanted.copy_to,
-            keep: repository::retention(wanted.copy_keep),
-        };
-        if copy.repository.is_empty() && copy.keep != Retention::default() {
-            return Err(Status::invalid_argument(
-                "a retention for copies needs a repository to copy to",
-            ));
-        }
-        let (vm_ids, vms) = self.policy_vms(&wanted.name, wanted.vms)?;
-        let settings = PolicySettings {
-            vm_ids,
-            vms,
-            repository: Access::to(&self.controller, &wanted.repository)?.name,
-            tags: wanted.tags.into_iter().collect(),
-            schedule: wanted.schedule,
-            time_zone: wanted.time_zone,
-            keep: repository::retention(wanted.keep),
-            bytes_per_s: wanted.bytes_per_s,
-            verify_schedule: wanted.verify_schedule,
-            together: wanted.together,
-            no_freeze: wanted.no_freeze,
-            copy: Some(copy).filter(|it| !it.repository.is_empty()),
-            test_schedule: wanted.test_schedule,
-            test_wait_s: wanted.test_wait_s,
-        };
-        if settings.copies_or_tests() {
-            backup::require_recovery(&self.controller)?;
-        }
-        let name = wanted.name;
-        backup::change(
-            &self.controller,
-            BackupChange::SetPolicy { name: name.clone(), settings, now },
-        )
+pub(super) async fn set_backup_policy(
+    controller: &Controller,
+    requester: &Requester,
+    wanted: v1::BackupPolicy,
+) -> Result<v1::BackupPolicy, Error> {
+    require_catalog(controller)?;
+    let (zone, now) = (schedule::time_zone(&wanted.time_zone)?, wall_ms());
+    schedule::check(&wanted.schedule, &zone, now)?;
+    for it in
+        [&wanted.verify_schedule, &wanted.test_schedule].into_iter().filter(|it| !it.is_empty())
+    {
+        schedule::check(it, &zone, now)?;
+    }
+    let copy =
+        SecondCopy { repository: wanted.copy_to, keep: repository::retention(wanted.copy_keep) };
+    if copy.repository.is_empty() && copy.keep != Retention::default() {
+        return Err(Error::invalid("a retention for copies needs a repository to copy to"));
+    }
+    let (vm_ids, vms) = policy_vms(controller, &requester.scope, &wanted.name, wanted.vms)?;
+    let settings = PolicySettings {
+        vm_ids,
+        vms,
+        repository: Access::to(controller, &wanted.repository)?.name,
+        tags: wanted.tags.into_iter().collect(),
+        schedule: wanted.schedule,
+        time_zone: wanted.time_zone,
+        keep: repository::retention(wanted.keep),
+        bytes_per_s: wanted.bytes_per_s,
+        verify_schedule: wanted.verify_schedule,
+        together: wanted.together,
+        no_freeze: wanted.no_freeze,
+        copy: Some(copy).filter(|it| !it.repository.is_empty()),
+        test_schedule: wanted.test_schedule,
+        test_wait_s: wanted.test_wait_s,
+    };
+    if settings.copies_or_tests() {
+        backup::require_recovery(controller)?;
+    }
+    let name = wanted.name;
+    backup::change(controller, BackupChange::SetPolicy { name: name.clone(), settings, now })
         .await?;
-        let state = self.controller.state();
-        let deleted = || Status::aborted(format!("backup policy {name} was deleted meanwhile"));
-        let policy = state.backups.policies.get(&name).ok_or_else(deleted)?;
-        let covered = policy.settings.covered_vms(&state);
-        Ok(view(&state, &name, policy, covered.iter().map(|vm| vm.spec.name.clone()).collect()))
-    }
+    let state = controller.state();
+    let deleted = || Error::aborted(format!("backup policy {name} was deleted meanwhile"));
+    let policy = state.backups.policies.get(&name).ok_or_else(deleted)?;
+    let covered = policy.settings.covered_vms(&state);
+    Ok(view(&state, &name, policy, covered.iter().map(|vm| vm.spec.name.clone()).collect()))
+}
 
-    /// Resolves the VM names that an operator gave for a policy. Returns the IDs of the resolved VMs, and the names
-    /// that the policy has to store without an ID. A VM that is new to the policy must exist, so that a misspelling
-    /// does not leave a VM unprotected.
-    fn policy_vms(
-        &self,
-        policy: &str,
-        typed: Vec<String>,
-    ) -> Result<(BTreeSet<VmId>, BTreeSet<String>), Status> {
-        let state = self.controller.state();
-        let old =
-            state.backups.policies.get(policy).map(|it| it.settings.clone()).unwrap_or_default();
-        let (ids, rest) = state.resolve_vms(typed, &old.vm_ids);
-        let name = |word: String| {
-            if old.vms.contains(&word) {
-                Ok(word)
-            } else {
-                self.find_vm(&word).map(|vm| vm.spec.base.name)
-            }
-        };
-        Ok((ids, rest.into_iter().map(name).collect::<Result<_, _>>()?))
-    }
+/// Resolves the VM names that an operator gave for a policy. Returns the IDs of the resolved VMs, and the names
+/// that the policy has to store without an ID. A VM that is new to the policy must exist, so that a misspelling
+/// does not leave a VM unprotected.
+fn policy_vms(
+    controller: &Controller,
+    scope: &Scope,
+    policy: &str,
+    typed: Vec<String>,
+) -> Result<(BTreeSet<VmId>, BTreeSet<String>), Error> {
+    let state = controller.state();
+    let old = state.backups.policies.get(policy).map(|it| it.settings.clone()).unwrap_or_default();
+    let (ids, rest) = state.resolve_vms(typed, &old.vm_ids);
+    let name = |word: String| {
+        if old.vms.contains(&word) {
+            Ok(word)
+        } else {
+            find_vm(controller, scope, &word).map(|vm| vm.spec.base.name)
+        }
+    };
+    Ok((ids, rest.into_iter().map(name).collect::<Result<_, _>>()?))
+}
 
-    pub(super) async fn list_backup_policies(
-        &self,
-        _: v1::ListBackupPoliciesRequest,
-    ) -> Result<v1::ListBackupPoliciesReply, Status> {
-        self.listing(&COMPLETE_LISTS, |api| {
-            let all = api.controller.state().backups.policies.clone();
-            let policies = all.iter().map(|(name, policy)| {
-                let covered = api.covered_by(policy);
-                view(&api.controller.state(), name, policy, covered)
-            });
-            v1::ListBackupPoliciesReply { policies: policies.collect() }
-        })
-        .await
-    }
-
-    /// The names of the VMs that a policy covers, in order.
-    fn covered_by(&self, policy: &Policy) -> Vec<String> {
-        let mut names = Vec::<String>::new();
-        self.scan(|_, chunk| {
-            let covered = chunk.iter().filter(|vm| policy.settings.covers(vm));
-            names.extend(covered.map(|vm| vm.spec.name.clone()));
+pub(super) async fn list_backup_policies(
+    controller: &Arc<Controller>,
+    requester: &Requester,
+    _: v1::ListBackupPoliciesRequest,
+) -> Result<v1::ListBackupPoliciesReply, Error> {
+    run_listing(controller, &requester.scope, &COMPLETE_LISTS, |controller, scope| {
+        let all = controller.state().backups.policies.clone();
+        let policies = all.iter().map(|(name, policy)| {
+            let covered = covered_by(controller, scope, policy);
+            view(&controller.state(), name, policy, covered)
         });
-        names.sort_unstable();
-        names
-    }
+        v1::ListBackupPoliciesReply { policies: policies.collect() }
+    })
+    .await
+}
 
-    pub(super) async fn delete_backup_policy(
-        &self,
-        v1::BackupPolicyRequest { name }: v1::BackupPolicyRequest,
-    ) -> Result<v1::Done, Status> {
-        backup::change(&self.controller, BackupChange::DeletePolicy { name }).await?;
-        Ok(v1::Done {})
-    }
+/// The names of the VMs that a policy covers, in order.
+fn covered_by(controller: &Controller, scope: &Scope, policy: &Policy) -> Vec<String> {
+    let mut names = Vec::<String>::new();
+    scan(controller, scope, |_, chunk| {
+        let covered = chunk.iter().filter(|vm| policy.settings.covers(vm));
+        names.extend(covered.map(|vm| vm.spec.name.clone()));
+    });
+    names.sort_unstable();
+    names
+}
+
+pub(super) async fn delete_backup_policy(
+    controller: &Controller,
+    _: &Requester,
+    v1::BackupPolicyRequest { name }: v1::BackupPolicyRequest,
+) -> Result<v1::Done, Error> {
+    backup::change(controller, BackupChange::DeletePolicy { name }).await?;
+    Ok(v1::Done {})
 }
 
 fn view(state: &State, name: &str, policy: &Policy, covered: Vec<String>) -> v1::BackupPolicy {

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use bellwether_proto::v1;
 use bellwether_screen::keys;
-use tonic::Status;
 
 use super::Screen;
 use super::link::Link;
+use crate::base::error::Error;
 
 const DELAY_DEFAULT_MS: u32 = 20;
 const DELAY_MAX_MS: u32 = 1000;
@@ -18,15 +18,15 @@ const DURATION_MAX_MS: u32 = 10_000;
 pub async fn send_keys(
     screen: Screen,
     request: v1::SendKeysRequest,
-) -> Result<v1::SendKeysReply, Status> {
-    let (chords, delay) = parse(&request).map_err(Status::invalid_argument)?;
+) -> Result<v1::SendKeysReply, Error> {
+    let (chords, delay) = parse(&request).map_err(Error::invalid)?;
     let (link, _) = screen.open(None).await?;
     let mut sent = 0;
     match press(&screen, link, &chords, delay, &mut sent).await {
         Ok(()) => Ok(v1::SendKeysReply { keystrokes: sent }),
-        Err(status) => Err(Status::unknown(format!(
+        Err(error) => Err(Error::unknown(format!(
             "{}; the guest has received at most {sent} of {} keystrokes",
-            status.message(),
+            error.message(),
             chords.len()
         ))),
     }
@@ -38,7 +38,7 @@ async fn press(
     chords: &[Vec<u32>],
     delay: Duration,
     sent: &mut u32,
-) -> Result<(), Status> {
+) -> Result<(), Error> {
     for chord in chords {
         if screen.takes_input(&link.runner) != Some(true) {
             let last = link.runner.clone();

@@ -11,11 +11,12 @@ use bellwether_types::TaskId;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Status, Streaming};
 
 use super::{Needs, Screen, internal};
 use crate::base::agents;
+use crate::base::error::Error;
 use crate::base::links::Use;
+use crate::base::rpc::Incoming;
 
 /// How many input messages may be queued for the connection.
 const QUEUE: usize = 16;
@@ -25,34 +26,34 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(8);
 pub struct Link {
     pub runner: Runner,
     pub up: mpsc::Sender<v1::ScreenUp>,
-    pub down: Streaming<v1::ScreenFrame>,
+    pub down: Incoming<v1::ScreenFrame>,
 }
 
 pub fn message(input: v1::ScreenInput) -> v1::ScreenUp {
     v1::ScreenUp { order: None, input: Some(input) }
 }
 
-async fn in_time<T>(work: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
-    let timed_out = |_| Err(Status::unavailable("the node does not answer"));
-    timeout(ANSWER_TIMEOUT, work).await.unwrap_or_else(timed_out)
+async fn in_time<T>(work: impl Future<Output = Result<T, impl Into<Error>>>) -> Result<T, Error> {
+    let late = |_| Error::unavailable("the node does not answer");
+    timeout(ANSWER_TIMEOUT, work).await.map_err(late)?.map_err(Into::into)
 }
 
-fn ended() -> Status {
-    Status::unavailable("the connection to the VM has ended")
+fn ended() -> Error {
+    Error::unavailable("the connection to the VM has ended")
 }
 
 impl Link {
-    pub async fn connect(screen: &Screen, runner: Runner, node: &Node) -> Result<Self, Status> {
+    pub async fn connect(screen: &Screen, runner: Runner, node: &Node) -> Result<Self, Error> {
         let controller = &screen.controller;
         let term = controller.raft.status().term;
         let order = agents::order(term, TaskId(0), screen.id, runner.epoch, node);
-        let order = Some(order.map_err(Status::unavailable)?);
+        let order = Some(order.map_err(Error::unavailable)?);
         let (up, requests) = mpsc::channel(QUEUE);
         let _has_room = up.try_send(v1::ScreenUp { order, input: None });
-        let channel = controller.links.host(node, Use::Bulk).map_err(Status::unavailable)?;
+        let channel = controller.links.host(node, Use::Bulk).map_err(Error::unavailable)?;
         let mut agent = HostScreensClient::new(channel);
         let down = in_time(agent.relay_screen(ReceiverStream::new(requests))).await?;
-        Ok(Self { runner, up, down: down.into_inner() })
+        Ok(Self { runner, up, down: down.into_inner().into() })
     }
 
     /// Connects, and fetches the whole framebuffer if the request needs the display.
@@ -60,7 +61,7 @@ impl Link {
         screen: &Screen,
         runner: Runner,
         node: &Node,
-    ) -> Result<(Self, Framebuffer), Status> {
+    ) -> Result<(Self, Framebuffer), Error> {
         let mut link = Self::connect(screen, runner, node).await?;
         let picture = match screen.needs {
             Needs::Display => in_time(link.picture()).await?,
@@ -69,7 +70,7 @@ impl Link {
         Ok((link, picture))
     }
 
-    async fn picture(&mut self) -> Result<Framebuffer, Status> {
+    async fn picture(&mut self) -> Result<Framebuffer, Error> {
         let input = Some(Input::Frame(v1::FrameRequest { full: true }));
         self.send(v1::ScreenInput { input }).await?;
         let mut picture = Framebuffer::default();
@@ -79,17 +80,17 @@ impl Link {
         Ok(picture)
     }
 
-    pub async fn send(&self, input: v1::ScreenInput) -> Result<(), Status> {
+    pub async fn send(&self, input: v1::ScreenInput) -> Result<(), Error> {
         in_time(async { self.up.send(message(input)).await.map_err(|_| ended()) }).await
     }
 
     /// Ends the stream, and waits until the guest has received all input.
-    pub async fn finish(self) -> Result<(), Status> {
+    pub async fn finish(self) -> Result<(), Error> {
         let Self { up, mut down, .. } = self;
         drop(up);
         in_time(async {
             while down.message().await?.is_some() {}
-            Ok(())
+            Ok::<_, Error>(())
         })
         .await
     }

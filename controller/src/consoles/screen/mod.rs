@@ -16,12 +16,12 @@ use bellwether_types::VmId;
 use bellwether_types::capability::PC_HARDWARE;
 use bellwether_types::vm::Display;
 use tokio::time::{Instant, sleep};
-use tonic::Status;
 
 use self::link::Link;
 use self::slots::Slot;
 use super::serial::follow::{self, Next};
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 use crate::scope::Scope;
 
 pub use self::keystrokes::send_keys;
@@ -59,7 +59,7 @@ impl Screen {
         caller: &str,
         vm: &str,
         needs: Needs,
-    ) -> Result<Self, Status> {
+    ) -> Result<Self, Error> {
         let (id, name) =
             scope.find_vm(&controller.state(), vm).map(|vm| (vm.id, vm.spec.name.clone()))?;
         let slot = controller.part::<Slots>().take(caller)?;
@@ -110,27 +110,27 @@ impl Screen {
 
     /// Connects to the VMM that [`Self::next`] chooses, and fetches the screen's contents unless only the keyboard is
     /// needed.
-    async fn open(&self, last: Option<&Runner>) -> Result<(Link, Framebuffer), Status> {
+    async fn open(&self, last: Option<&Runner>) -> Result<(Link, Framebuffer), Error> {
         let (deadline, name) = (Instant::now() + OPEN_WAIT_MAX, &self.name);
         loop {
             let problem = match self.next(last) {
-                Next::End(reason) => return Err(Status::failed_precondition(reason)),
+                Next::End(reason) => return Err(Error::refused(reason)),
                 Next::Wait => format!("VM {name} is waiting to start or is changing nodes"),
                 Next::Connect(runner, node) => match Link::open(self, runner, &node).await {
                     Ok(opened) => return Ok(opened),
-                    Err(status) => {
-                        format!("cannot reach VM {name} on {}: {}", node.name, status.message())
+                    Err(error) => {
+                        format!("cannot reach VM {name} on {}: {}", node.name, error.message())
                     }
                 },
             };
             if Instant::now() >= deadline {
-                return Err(Status::failed_precondition(format!("{problem}; try again later")));
+                return Err(Error::refused(format!("{problem}; try again later")));
             }
             sleep(RETRY_PAUSE).await;
         }
     }
 
-    pub async fn screenshot(self) -> Result<v1::ScreenshotReply, Status> {
+    pub async fn screenshot(self) -> Result<v1::ScreenshotReply, Error> {
         let (_, picture) = self.open(None).await?;
         let (width, height) = (picture.width(), picture.height());
         let encode = move || {
@@ -163,6 +163,6 @@ fn lack_of(vm: &Vm, needs: Needs) -> Option<String> {
     }
 }
 
-fn internal(error: impl std::fmt::Display) -> Status {
-    Status::internal(error.to_string())
+fn internal(error: impl std::fmt::Display) -> Error {
+    Error::internal(error.to_string())
 }

@@ -1,11 +1,11 @@
 //! Limits the screens that are open at once, because each holds a copy of the framebuffer.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
-use tonic::Status;
+use parking_lot::Mutex;
 
-use crate::base::rpc::rate_limited;
+use crate::base::error::{Error, rate_limited};
 
 const OPEN_MAX: usize = 64;
 const OPEN_PER_CALLER_MAX: usize = 16;
@@ -22,8 +22,8 @@ pub struct Slot {
 }
 
 impl Slots {
-    pub fn take(&self, caller: &str) -> Result<Slot, Status> {
-        let mut open = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+    pub fn take(&self, caller: &str) -> Result<Slot, Error> {
+        let mut open = self.0.lock();
         let cause = if open.iter().filter(|it| *it == caller).count() >= OPEN_PER_CALLER_MAX {
             format!(
                 "you have {OPEN_PER_CALLER_MAX} screens open, which is the limit; close a viewer"
@@ -40,7 +40,7 @@ impl Slots {
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        let mut open = self.slots.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.slots.0.lock();
         if let Some(index) = open.iter().position(|it| *it == self.caller) {
             open.swap_remove(index);
         }

@@ -15,13 +15,14 @@ use bellwether_screen::rfb::Server;
 use tokio::sync::mpsc::{self, OwnedPermit};
 use tokio::time::{Instant, sleep_until};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Status, Streaming};
 
 use super::link::{Link, message};
 use super::{Next, RETRY_PAUSE, Screen, internal};
+use crate::base::error::Error;
 use crate::base::rpc::BoxStream;
+use crate::base::rpc::Incoming;
 
-type Output = Result<v1::VncOutput, Status>;
+type Output = Result<v1::VncOutput, Error>;
 
 /// How many parts of screen updates may be queued for a slow viewer.
 const QUEUE: usize = 2;
@@ -34,8 +35,8 @@ const STOP_GRACE: Duration = Duration::from_secs(5);
 pub async fn attach(
     screen: Screen,
     data: Vec<u8>,
-    viewer: Streaming<v1::VncInput>,
-) -> Result<BoxStream<v1::VncOutput>, Status> {
+    viewer: Incoming<v1::VncInput>,
+) -> Result<BoxStream<v1::VncOutput>, Error> {
     let (link, picture) = screen.open(None).await?;
     let server = Server::new(&screen.name, picture);
     let (output, replies) = mpsc::channel(QUEUE);
@@ -55,8 +56,8 @@ pub async fn attach(
             () = output.closed() => return,
             ended = session.run(server, data) => ended,
         };
-        if let Err(status) = ended {
-            let _viewer_gone = output.send(Err(status)).await;
+        if let Err(error) = ended {
+            let _viewer_gone = output.send(Err(error)).await;
         }
     });
     Ok(Box::pin(ReceiverStream::new(replies)))
@@ -65,7 +66,7 @@ pub async fn attach(
 struct Session {
     screen: Screen,
     /// The viewer's input stream; `None` once it has ended.
-    viewer: Option<Streaming<v1::VncInput>>,
+    viewer: Option<Incoming<v1::VncInput>>,
     output: mpsc::Sender<Output>,
     link: Option<Link>,
     /// The runner that the session is connected to, or was last connected to.
@@ -88,7 +89,7 @@ enum Event {
 }
 
 impl Session {
-    async fn run(mut self, mut server: Server, data: Vec<u8>) -> Result<(), Status> {
+    async fn run(mut self, mut server: Server, data: Vec<u8>) -> Result<(), Error> {
         let mut states = self.screen.controller.raft.watch_state();
         self.receive(&mut server, &data).await?;
         while self.viewer.is_some() || !self.inputs.is_empty() {
@@ -131,7 +132,7 @@ impl Session {
         Ok(())
     }
 
-    async fn receive(&mut self, server: &mut Server, data: &[u8]) -> Result<(), Status> {
+    async fn receive(&mut self, server: &mut Server, data: &[u8]) -> Result<(), Error> {
         match server.receive(data) {
             Ok(inputs) => {
                 self.inputs.extend(inputs);
@@ -140,7 +141,7 @@ impl Session {
             Err(error) => {
                 // Send the viewer the reply that explains the failed handshake.
                 self.send(v1::VncOutput { data: server.output(), notice: String::new() }).await;
-                Err(Status::invalid_argument(error.to_string()))
+                Err(Error::invalid(error.to_string()))
             }
         }
     }
@@ -198,9 +199,7 @@ impl Session {
 
 /// Waits for the viewer's next message. If `viewer` is `None`, its stream has already ended, and this function waits
 /// forever.
-async fn read(
-    viewer: &mut Option<Streaming<v1::VncInput>>,
-) -> Result<Option<v1::VncInput>, Status> {
+async fn read(viewer: &mut Option<Incoming<v1::VncInput>>) -> Result<Option<v1::VncInput>, Error> {
     match viewer {
         Some(stream) => stream.message().await,
         None => std::future::pending().await,
@@ -219,7 +218,7 @@ async fn link_event(link: &mut Option<Link>, wants_room: bool, retry_at: Instant
 }
 
 /// Compresses on another thread, so that viewers cannot delay Raft or the renewal of leases.
-async fn encode(mut server: Server, room: OwnedPermit<Output>) -> Result<Server, Status> {
+async fn encode(mut server: Server, room: OwnedPermit<Output>) -> Result<Server, Error> {
     let work = move || {
         room.send(Ok(v1::VncOutput { data: server.output(), notice: String::new() }));
         server

@@ -19,14 +19,15 @@ use futures::Stream;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Status, Streaming};
 
 use self::follow::{Next, is_switching, next};
 use crate::base::agents;
 use crate::base::controller::Controller;
+use crate::base::error::Error;
+use crate::base::rpc::Incoming;
 use crate::scope::Scope;
 
-type Frames = Pin<Box<dyn Stream<Item = Result<v1::ConsoleOutputFrame, Status>> + Send + 'static>>;
+type Frames = Pin<Box<dyn Stream<Item = Result<v1::ConsoleOutputFrame, Error>> + Send + 'static>>;
 
 /// How many messages may be queued for a slow reader, in each direction.
 const QUEUE: usize = 4;
@@ -39,11 +40,11 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(8);
 pub async fn attach(
     controller: &Arc<Controller>,
     scope: Scope,
-    mut input: Streaming<v1::ConsoleInputFrame>,
-) -> Result<Frames, Status> {
+    mut input: Incoming<v1::ConsoleInputFrame>,
+) -> Result<Frames, Error> {
     let first = input.message().await?;
     let v1::ConsoleInputFrame { vm, data, hvc0 } =
-        first.ok_or_else(|| Status::invalid_argument("the first message must name the VM"))?;
+        first.ok_or_else(|| Error::invalid("the first message must name the VM"))?;
     let (id, name) =
         scope.find_vm(&controller.state(), &vm).map(|vm| (vm.id, vm.spec.name.clone()))?;
     let (output, frames) = mpsc::channel(QUEUE);
@@ -65,7 +66,7 @@ pub async fn attach(
         Next::Wait => None,
         Next::End(_) => {
             let name = &relay.name;
-            return Err(Status::failed_precondition(format!(
+            return Err(Error::refused(format!(
                 "VM {name} is not running, so it has no console; `bell vm log {name}` prints its last output"
             )));
         }
@@ -84,17 +85,17 @@ struct Relay {
     name: String,
     hvc0: bool,
     /// The operator's input stream; `None` once it has ended.
-    input: Option<Streaming<v1::ConsoleInputFrame>>,
+    input: Option<Incoming<v1::ConsoleInputFrame>>,
     /// Input that has not been passed on yet.
     typed: Vec<u8>,
-    output: mpsc::Sender<Result<v1::ConsoleOutputFrame, Status>>,
+    output: mpsc::Sender<Result<v1::ConsoleOutputFrame, Error>>,
 }
 
 /// The stream to one VMM.
 struct Link {
     runner: Runner,
     up: mpsc::Sender<v1::ConsoleUp>,
-    down: Streaming<v1::ConsoleDown>,
+    down: Incoming<v1::ConsoleDown>,
     /// This stream's offset in the VMM's output, and the offset up to which the operator has seen that output.
     position: u64,
     seen: u64,
@@ -172,17 +173,17 @@ impl Relay {
         }
     }
 
-    async fn connect(&self, runner: Runner, node: &Node, seen: u64) -> Result<Link, Status> {
+    async fn connect(&self, runner: Runner, node: &Node, seen: u64) -> Result<Link, Error> {
         let term = self.controller.raft.status().term;
         let order = agents::order(term, TaskId(0), self.id, runner.epoch, node);
-        let order = Some(order.map_err(Status::unavailable)?);
+        let order = Some(order.map_err(Error::unavailable)?);
         let (up, requests) = mpsc::channel(QUEUE);
         let _has_room = up.try_send(v1::ConsoleUp { order, data: Vec::new(), hvc0: self.hvc0 });
-        let mut agent = self.controller.links.agent(node).map_err(Status::unavailable)?;
+        let mut agent = self.controller.links.agent(node).map_err(Error::unavailable)?;
         let opened = timeout(CONNECT_TIMEOUT, agent.console(ReceiverStream::new(requests))).await;
         let opened =
-            opened.map_err(|_| Status::unavailable(format!("{} does not answer", node.name)))?;
-        Ok(Link { runner, up, down: opened?.into_inner(), position: 0, seen })
+            opened.map_err(|_| Error::unavailable(format!("{} does not answer", node.name)))?;
+        Ok(Link { runner, up, down: opened?.into_inner().into(), position: 0, seen })
     }
 
     async fn notify(&self, notice: String) {
@@ -193,7 +194,7 @@ impl Relay {
 }
 
 /// The operator's next input. Never returns once the input has ended.
-async fn read(input: &mut Option<Streaming<v1::ConsoleInputFrame>>) -> Vec<u8> {
+async fn read(input: &mut Option<Incoming<v1::ConsoleInputFrame>>) -> Vec<u8> {
     if let Some(stream) = input {
         match stream.message().await {
             Ok(Some(frame)) => return frame.data,

@@ -15,7 +15,6 @@ use bellwether_types::text::excerpt;
 
 use bellwether_types::{Epoch, StateFileRef, VmId};
 use tokio::time::{Instant, sleep, timeout};
-use tonic::{Code, Status};
 
 use super::described::{self, Described};
 use super::local::{Arrival, arrival_plan};
@@ -23,6 +22,8 @@ use super::preflight::check_owner;
 use super::{Takeover, files, points, preflight};
 use crate::base::commit::{Leading, until};
 use crate::base::controller::Controller;
+use crate::base::error::{Error, ErrorKind};
+use crate::base::rpc::Incoming;
 use crate::dr::unmeasured_switchover;
 use crate::dr::{Problems, find, link};
 use crate::tasks::Progress;
@@ -41,9 +42,9 @@ pub async fn check_arrival(
     controller: &Arc<Controller>,
     replication: &Replication,
     request: &v1::CheckArrivalRequest,
-) -> Result<(), Status> {
+) -> Result<(), Error> {
     if !matches!(replication.role, Role::Replica | Role::Leaving { .. }) {
-        return Err(Status::failed_precondition("the other site does not hold a replica"));
+        return Err(Error::refused("the other site does not hold a replica"));
     }
     check_vms(&controller.state(), replication, &request.vms, request.cold)?;
     if replication.role == Role::Replica {
@@ -59,7 +60,7 @@ pub(super) fn check_vms(
     replication: &Replication,
     sent: &[v1::ReplicaVm],
     cold: bool,
-) -> Result<(), Status> {
+) -> Result<(), Error> {
     let expected = replication.vms.keys().copied().collect();
     let described = described::from_peer(state, sent, Some(expected))?;
     let plan = arrival_plan(replication);
@@ -88,9 +89,9 @@ pub(super) fn check_vms(
     check_capacity(state, to_start)
 }
 
-pub(super) fn check_macs(state: &State, vm: &Vm) -> Result<(), Status> {
+pub(super) fn check_macs(state: &State, vm: &Vm) -> Result<(), Error> {
     state.check_macs_free(vm.id, &vm.spec, &[]).map_err(|_| {
-        Status::failed_precondition(format!(
+        Error::refused(format!(
             "another VM at the recovery site has a MAC address of VM {}; delete that VM, or give it another address",
             vm.spec.name
         ))
@@ -98,7 +99,7 @@ pub(super) fn check_macs(state: &State, vm: &Vm) -> Result<(), Status> {
 }
 
 /// Checks that this site has the VM's CD image too, because CDs are not replicated.
-fn check_cd(vm: &Vm, theirs: &Described) -> Result<(), Status> {
+fn check_cd(vm: &Vm, theirs: &Described) -> Result<(), Error> {
     let mut cds = crate::backup::record::cds(&theirs.record);
     let Some((cd, is_second)) = cds.find(|(_, it)| cd_in(&vm.spec, *it).is_none()) else {
         return Ok(());
@@ -108,21 +109,21 @@ fn check_cd(vm: &Vm, theirs: &Described) -> Result<(), Status> {
         "" => String::new(),
         image => format!("import the same image there as {}, or ", excerpt(image)),
     };
-    Err(Status::failed_precondition(format!(
+    Err(Error::refused(format!(
         "VM {0} has a CD that the recovery site lacks; {import}run `bell vm cdrom eject {0}{drive}`",
         theirs.spec.name
     )))
 }
 
-fn check_changes_stay(vm: &Vm, theirs: &Described) -> Result<(), Status> {
+fn check_changes_stay(vm: &Vm, theirs: &Described) -> Result<(), Error> {
     if theirs.record.pending.is_none() || !vm.changes.is_empty() {
         return Ok(());
     }
     Err(cannot_keep_changes(&theirs.spec.name))
 }
 
-pub fn cannot_keep_changes(vm: &str) -> Status {
-    Status::failed_precondition(format!(
+pub fn cannot_keep_changes(vm: &str) -> Error {
+    Error::refused(format!(
         "the recovery site cannot keep the pending changes of VM {vm}; upgrade all its controllers, or switch over \
          with --cold, which applies them"
     ))
@@ -130,7 +131,7 @@ pub fn cannot_keep_changes(vm: &str) -> Status {
 
 /// Checks that the VM keeps its IP addresses here, because a guest that keeps its memory also keeps the addresses that
 /// it has configured.
-fn check_addresses_stay(vm: &Vm, theirs: &Described) -> Result<(), Status> {
+fn check_addresses_stay(vm: &Vm, theirs: &Described) -> Result<(), Error> {
     let stays = |old: &v1::NicNetwork| {
         let attachment = old.mac.parse().ok().and_then(|mac| vm.profile.attachment(mac));
         let address = attachment.and_then(|it| it.address).map(|it| it.to_string());
@@ -141,7 +142,7 @@ fn check_addresses_stay(vm: &Vm, theirs: &Described) -> Result<(), Status> {
     {
         Ok(())
     } else {
-        Err(Status::failed_precondition(format!(
+        Err(Error::refused(format!(
             "VM {} would get another address at the recovery site, which a running guest does not notice; switch \
              over with --cold",
             vm.spec.name
@@ -155,7 +156,7 @@ pub(super) fn stand_in(number: u128) -> VmId {
     VmId::from_uuid(uuid::Uuid::from_u128(number))
 }
 
-fn check_capacity(state: &State, mut vms: Vec<Vm>) -> Result<(), Status> {
+fn check_capacity(state: &State, mut vms: Vec<Vm>) -> Result<(), Error> {
     for (number, vm) in (1..).zip(&mut vms) {
         vm.id = stand_in(number);
     }
@@ -172,7 +173,7 @@ fn check_capacity(state: &State, mut vms: Vec<Vm>) -> Result<(), Status> {
                     Ok(_) => "switch over with --cold",
                     Err(_) => "make room there, or add a node",
                 };
-            Status::failed_precondition(format!("at the recovery site, {none}; {remedy}"))
+            Error::refused(format!("at the recovery site, {none}; {remedy}"))
         })?;
         planner.take(choice.node, vm);
     }
@@ -189,7 +190,7 @@ pub fn objection(state: &State, replication: &Replication, prepared: &Prepared) 
 }
 
 /// Deletes the state files that were sent with the final point of a switchover.
-pub async fn discard_memory(controller: &Controller, prepared: &Prepared) -> Result<(), Status> {
+pub async fn discard_memory(controller: &Controller, prepared: &Prepared) -> Result<(), Error> {
     let memory = points::decode(&prepared.point)?.vms.into_iter().filter_map(|vm| vm.memory);
     let file = |it: v1::StateFile| ReplicaFile {
         storage: DEFAULT_STORAGE.into(),
@@ -206,7 +207,7 @@ pub async fn await_arrival(
     controller: &Arc<Controller>,
     id: &str,
     generation: u64,
-) -> Result<(), Status> {
+) -> Result<(), Error> {
     follow(controller, id, generation, &Progress::default()).await
 }
 
@@ -216,10 +217,10 @@ pub(super) async fn follow(
     id: &str,
     generation: u64,
     progress: &Progress,
-) -> Result<(), Status> {
+) -> Result<(), Error> {
     wait(controller, id, progress, |state, replication| {
         if replication.generation != generation || !replication.owns() {
-            return Err(Status::failed_precondition(format!(
+            return Err(Error::refused(format!(
                 "the site does not own generation {generation} of {0}; see `bell replication status {0}`",
                 replication.name
             )));
@@ -241,7 +242,7 @@ pub(super) async fn follow(
 /// over.
 type Waiting = Option<(String, Option<String>)>;
 
-fn starting(state: &State, vm: &Vm) -> Result<Waiting, Status> {
+fn starting(state: &State, vm: &Vm) -> Result<Waiting, Error> {
     let name = &vm.spec.name;
     if state.is_up(vm.id) {
         return Ok(None);
@@ -264,7 +265,7 @@ fn starting(state: &State, vm: &Vm) -> Result<Waiting, Status> {
     });
     match vm.halted.as_ref().or_else(|| start?.outcome.as_ref()?.as_ref().err()) {
         None => Ok(None),
-        Some(why) => Err(Status::failed_precondition(format!(
+        Some(why) => Err(Error::refused(format!(
             "VM {name} has arrived, but did not start: {why}; see `bell vm show {name}` at its new site"
         ))),
     }
@@ -276,8 +277,8 @@ async fn wait(
     controller: &Controller,
     id: &str,
     progress: &Progress,
-    look: impl Fn(&State, &Replication) -> Result<Waiting, Status>,
-) -> Result<(), Status> {
+    look: impl Fn(&State, &Replication) -> Result<Waiting, Error>,
+) -> Result<(), Error> {
     let (mut states, mut good_at) = (controller.raft.watch_state(), Instant::now());
     loop {
         let waiting = {
@@ -290,11 +291,11 @@ async fn wait(
             Some(problem) => step = format!("{step}: {problem}"),
         }
         if good_at.elapsed() > STALL_WAIT_MAX {
-            return Err(Status::failed_precondition(format!("{step}; the cluster keeps trying")));
+            return Err(Error::refused(format!("{step}; the cluster keeps trying")));
         }
         progress.step(step);
         if let Ok(Err(_)) = timeout(PROBLEM_INTERVAL, states.changed()).await {
-            return Err(Status::aborted("this controller is stopping"));
+            return Err(Error::aborted("this controller is stopping"));
         }
     }
 }
@@ -304,7 +305,7 @@ pub(super) async fn until_left(
     controller: &Controller,
     id: &str,
     progress: &Progress,
-) -> Result<Replication, Status> {
+) -> Result<Replication, Error> {
     wait(controller, id, progress, |_, replication| {
         let is_leaving = matches!(replication.role, Role::Leaving { .. });
         Ok(is_leaving.then(|| ("waiting for this site's disks to become a replica".into(), None)))
@@ -321,7 +322,7 @@ pub async fn switchover_here(
     task: &Task,
     replication: &Replication,
     cold: bool,
-) -> Result<v1::RecoveryReport, Status> {
+) -> Result<v1::RecoveryReport, Error> {
     let (controller, id) = (&task.controller, &replication.id);
     // Set once the leader of either site has changed, which may have left an attempt under way.
     let mut interrupted = task.is_resumed.then(Instant::now);
@@ -342,14 +343,14 @@ pub async fn switchover_here(
             Err(_) if interrupted.is_some_and(|at| at.elapsed() < LAST_ATTEMPT_WAIT_MAX) => {
                 sleep(RETRY_INTERVAL).await
             }
-            Err(status) => return Err(status),
+            Err(error) => return Err(error),
         }
     }
 }
 
 /// Waits for the VMs that this site has taken over in a switchover. It is used when the previous owner's report is not
 /// available, and returns a report without measurements.
-async fn follow_unmeasured(task: &Task, now: &Replication) -> Result<v1::RecoveryReport, Status> {
+async fn follow_unmeasured(task: &Task, now: &Replication) -> Result<v1::RecoveryReport, Error> {
     if now.by_attempt == 0 {
         return Err(steps::overtaken::<Leading>(&now.name));
     }
@@ -363,7 +364,7 @@ async fn settle_cancellation(
     task: &Task,
     replication: &Replication,
     who: &str,
-) -> Result<v1::RecoveryReport, Status> {
+) -> Result<v1::RecoveryReport, Error> {
     let (controller, Replication { id, name, .. }) = (&task.controller, replication);
     task.progress.step("waiting for the owner to abort the switchover");
     let has_other_role = |state: &State| {
@@ -385,7 +386,7 @@ async fn settle_cancellation(
     } else if is_settled {
         Err(task.give_up(who))
     } else {
-        Err(Status::aborted(format!(
+        Err(Error::aborted(format!(
             "the owner has not confirmed the cancellation by {who}, so the VMs may still move; see `bell \
              replication status {name}`"
         )))
@@ -398,10 +399,10 @@ async fn await_owner(controller: &Arc<Controller>, replication: &Replication) ->
     loop {
         if let Ok(mut client) = link::client(controller, *peer).await {
             let request = v1::Generation { id: id.clone(), generation: *generation };
-            match client.await_switchover(request).await {
+            match client.await_switchover(request).await.map_err(Error::from) {
                 Ok(_) => return true,
-                Err(status) if status.code() == Code::Unimplemented => return false,
-                Err(status) => drop(link::failed(controller, *peer, &status)),
+                Err(error) if error.kind() == ErrorKind::Unsupported => return false,
+                Err(error) => drop(link::failed(controller, *peer, &error)),
             }
         }
         sleep(RETRY_INTERVAL).await;
@@ -417,18 +418,18 @@ async fn request_switchover(
     replication: &Replication,
     cold: bool,
     interrupted: &mut Option<Instant>,
-) -> Result<Option<v1::RecoveryReport>, Status> {
+) -> Result<Option<v1::RecoveryReport>, Error> {
     let (controller, progress) = (&task.controller, &task.progress);
     let Replication { id, name, peer, generation, role, .. } = tokio::select! {
         left = until_left(controller, &replication.id, progress) => left?,
         _ = task.cancellation() => return Ok(None),
     };
     if role != Role::Replica {
-        return Err(Status::failed_precondition(format!(
+        return Err(Error::refused(format!(
             "this site holds no replica of {name}; see `bell replication status {name}`"
         )));
     }
-    let failed = |status: Status| link::failed(controller, peer, &status);
+    let failed = |status: Error| link::failed(controller, peer, &status);
     let request =
         v1::RequestSwitchoverRequest { of: Some(v1::Generation { id, generation }), cold };
     let mut client = link::bulk(controller, peer).await?;
@@ -438,15 +439,16 @@ async fn request_switchover(
     }
     // Do not interrupt this call on a cancellation. The owner answers only once its switchover task has begun. So a
     // later `AwaitSwitchover` call, which waits for that task to end, cannot arrive before the task exists.
-    let mut reports = client.request_switchover(request).await.map_err(failed)?.into_inner();
+    let started =
+        client.request_switchover(request).await.map_err(|status| failed(status.into()))?;
+    let mut reports = Incoming::from(started.into_inner());
     loop {
         let next = tokio::select! {
             next = reports.message() => next,
             _ = task.cancellation() => return Ok(None),
         };
         // The call has no deadline, so that code is the owner's own answer.
-        if next.as_ref().is_err_and(|it| link::is_broken(it) && it.code() != Code::DeadlineExceeded)
-        {
+        if next.as_ref().is_err_and(|it| link::is_broken(it) && it.kind() != ErrorKind::TimedOut) {
             *interrupted = Some(Instant::now());
         }
         let Some(next) = next.map_err(failed)? else { break };
@@ -457,7 +459,7 @@ async fn request_switchover(
         progress.warn(next.warnings);
         progress.report(next.step, next.bytes, next.total_bytes);
     }
-    Err(Status::aborted(format!(
+    Err(Error::aborted(format!(
         "the owner stopped reporting, so the outcome is unknown; see `bell replication status {name}`"
     )))
 }

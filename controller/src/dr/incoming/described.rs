@@ -13,10 +13,10 @@ use bellwether_types::text::excerpt;
 use bellwether_types::vm::Spec;
 use bellwether_types::{Processor, VmId};
 use prost::Message;
-use tonic::Status;
 
 use crate::backup::record::{self, INITRD, KERNEL, disk_file};
 use crate::base::commit::Leading;
+use crate::base::error::Error;
 
 /// The most VMs in one replication, and so in a consistency group.
 const VMS_MAX: usize = 32;
@@ -52,15 +52,15 @@ pub struct File {
     pub path: PathBuf,
 }
 
-pub fn invalid(vm: &v1::ReplicaVm, why: impl Display) -> Status {
-    Status::invalid_argument(format!(
+pub fn invalid(vm: &v1::ReplicaVm, why: impl Display) -> Error {
+    Error::invalid(format!(
         "the description of VM {} is not valid: {why}; check that both sites run the same release",
         excerpt(&vm.name)
     ))
 }
 
 impl Described {
-    pub fn of(vm: &v1::ReplicaVm) -> Result<Self, Status> {
+    pub fn of(vm: &v1::ReplicaVm) -> Result<Self, Error> {
         // The ID becomes part of file names and keys, so accept only its canonical spelling.
         let id = vm.vm_id.parse::<VmId>().ok().filter(|id| id.to_string() == vm.vm_id);
         let id = id.ok_or_else(|| invalid(vm, "its ID is not a UUID"))?;
@@ -81,7 +81,7 @@ impl Described {
     }
 
     /// Checks that the file list in `vm` names exactly the files that the VM's specification has.
-    pub fn check_files(&self, vm: &v1::ReplicaVm) -> Result<(), Status> {
+    pub fn check_files(&self, vm: &v1::ReplicaVm) -> Result<(), Error> {
         let expected = BTreeSet::from_iter(self.files.iter().map(|it| (&it.name, it.slot)));
         let listed = BTreeSet::from_iter(vm.files.iter().map(|it| (&it.name, it.slot)));
         if listed != expected || vm.files.len() != expected.len() {
@@ -147,9 +147,9 @@ pub fn from_peer(
     state: &State,
     vms: &[v1::ReplicaVm],
     expected: Option<BTreeSet<VmId>>,
-) -> Result<Vec<Described>, Status> {
+) -> Result<Vec<Described>, Error> {
     if !(1..=VMS_MAX).contains(&vms.len()) {
-        return Err(Status::invalid_argument(format!("a replication has 1 to {VMS_MAX} VMs")));
+        return Err(Error::invalid(format!("a replication has 1 to {VMS_MAX} VMs")));
     }
     let all = vms.iter().map(|vm| one_from_peer(state, vm)).collect::<Result<Vec<_>, _>>()?;
     let ids = BTreeSet::from_iter(all.iter().map(|vm| vm.id));
@@ -160,7 +160,7 @@ pub fn from_peer(
     }
 }
 
-fn one_from_peer(state: &State, vm: &v1::ReplicaVm) -> Result<Described, Status> {
+fn one_from_peer(state: &State, vm: &v1::ReplicaVm) -> Result<Described, Error> {
     let described = Described::of(vm)?;
     // A VM description with this site's cluster ID counts as written here, and bypasses the network mapping. So the
     // other site must not send one with that ID.
@@ -177,6 +177,6 @@ fn one_from_peer(state: &State, vm: &v1::ReplicaVm) -> Result<Described, Status>
 }
 
 /// The CPU model that the guest has seen.
-pub fn processor(vm: &v1::ReplicaVm) -> Result<Option<Processor>, Status> {
+pub fn processor(vm: &v1::ReplicaVm) -> Result<Option<Processor>, Error> {
     vm.processor.clone().map(Processor::try_from).transpose().map_err(|it| invalid(vm, it))
 }

@@ -8,7 +8,6 @@ use bellwether_core::command::Change;
 use bellwether_core::dr::{DrChange, Replication, Role};
 use bellwether_core::version::BY_ID;
 use bellwether_proto::v1;
-use tonic::Status;
 
 use super::arrival::{follow, until_left};
 use super::local::{Arrival, arrival_plan};
@@ -17,6 +16,7 @@ use super::quarantine::{self, Quarantines};
 use super::{Takeover, forgotten_note, preflight, rpo_ms};
 use crate::base::commit::{Leading, until};
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 use crate::dr::{change, find, link, outgoing};
 use crate::tasks::Progress;
 use crate::tasks::{Step, Task};
@@ -33,7 +33,7 @@ pub async fn failover(
     request: &v1::FailoverRequest,
     (by, task): (&str, Option<&Task>),
     progress: &Progress,
-) -> Result<v1::RecoveryReport, Status> {
+) -> Result<v1::RecoveryReport, Error> {
     let id = &replication.id;
     let mut report = match task.and_then(|task| task.recall(TAKEN_STEP)) {
         Some(report) => report,
@@ -76,7 +76,7 @@ pub async fn failover(
 
 /// Waits until the task is cancelled after this site has become the owner, and returns the task's error. Such a
 /// cancellation ends only the wait for the VMs.
-async fn cancellation(task: Option<&Task>, name: &str) -> Status {
+async fn cancellation(task: Option<&Task>, name: &str) -> Error {
     let Some(task) = task else { return std::future::pending().await };
     let canceller =
         |state: &State| state.cluster_tasks.get(&task.id())?.work.as_ref()?.cancelled_by.clone();
@@ -88,7 +88,7 @@ async fn cancellation(task: Option<&Task>, name: &str) -> Status {
                  status {name}`",
                 cancelled.message()
             );
-            Status::new(cancelled.code(), text)
+            Error::new(cancelled.kind(), text)
         }
         Err(stopping) => stopping,
     }
@@ -100,7 +100,7 @@ pub async fn failover_in_plan(
     task: &Task,
     id: &str,
     request: &v1::FailoverRequest,
-) -> Result<v1::RecoveryReport, Status> {
+) -> Result<v1::RecoveryReport, Error> {
     let (controller, progress) = (&task.controller, Progress::default());
     let prepared = prepare(controller, id, request, &task.by, &progress);
     let (mut report, failover) = task.unless_cancelled(prepared).await?;
@@ -125,7 +125,7 @@ async fn prepare(
     request: &v1::FailoverRequest,
     by: &str,
     progress: &Progress,
-) -> Result<(v1::RecoveryReport, Option<DrChange>), Status> {
+) -> Result<(v1::RecoveryReport, Option<DrChange>), Error> {
     let begun_ms = controller.clock.now_ms();
     let replication = &until_left(controller, id, progress).await?.without_joining();
     let choice = request.point.clone().unwrap_or_default();
@@ -182,13 +182,13 @@ pub(super) fn quarantine_notes(
     later: &Quarantines,
     can_keep: bool,
     request: &v1::FailoverRequest,
-) -> Result<Vec<String>, Status> {
+) -> Result<Vec<String>, Error> {
     let note = |name: &String| match (can_keep, request.no_start) {
         (true, _) => Ok(format!("VM {name}: it stays quarantined, as at its newest point")),
         (false, true) => Ok(format!(
             "VM {name}: it loses its quarantine; run `bell vm quarantine {name}` before you start it"
         )),
-        (false, false) => Err(Status::failed_precondition(format!(
+        (false, false) => Err(Error::refused(format!(
             "VM {name} was quarantined after this point, and cluster version 2 cannot keep that; add --no-start, \
              and quarantine it before you start it"
         ))),
@@ -213,7 +213,7 @@ fn preview(
     replication: &Replication,
     point: &v1::ReplicaPoint,
     report: &mut v1::RecoveryReport,
-) -> Result<(), Status> {
+) -> Result<(), Error> {
     let plan = arrival_plan(replication);
     let summary = point.summary.clone().unwrap_or_default();
     let lost_ms = rpo_ms(controller, &replication.id, &summary, report.begun_ms);

@@ -15,13 +15,13 @@ use bellwether_types::encryption::is_encrypted;
 use bellwether_types::text::excerpt;
 use bellwether_types::vm::DiskSpec;
 use bellwether_types::{ClusterId, VmId};
-use tonic::Status;
 
 use super::described::{Described, File};
 use crate::backup::record;
 use crate::base::agents::within;
 use crate::base::commit::refusal;
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 use crate::base::files::{CALL_TIMEOUT, Worker, file_ref, storage_ref};
 use crate::storage::new_volumes::Keying;
 
@@ -78,7 +78,7 @@ impl Layout<'_> {
         old: &ReplicaVm,
         origins: &Origins,
         now_ms: u64,
-    ) -> Result<ReplicaVm, Status> {
+    ) -> Result<ReplicaVm, Error> {
         described.check_files(sent)?;
         let (mut rest, mut files) = (old.files.clone(), BTreeMap::new());
         for file in &described.files {
@@ -113,7 +113,7 @@ impl Layout<'_> {
             None => (format!("{name}@{now_ms}"), file),
         }));
         if files.len() > FILES_MAX {
-            return Err(Status::resource_exhausted(format!(
+            return Err(Error::exhausted(format!(
                 "the journal of VM {} has too many removed disks; shorten it, or wait until they expire",
                 sent.name
             )));
@@ -126,7 +126,7 @@ impl Layout<'_> {
     }
 
     /// Gives a new file a key of this site, if the owner encrypts the disk or its storage here does so by default.
-    fn keyed(&self, new: ReplicaFile, theirs: &File) -> Result<ReplicaFile, Status> {
+    fn keyed(&self, new: ReplicaFile, theirs: &File) -> Result<ReplicaFile, Error> {
         if theirs.slot.is_none() && !is_encrypted(&theirs.path) {
             return Ok(new);
         }
@@ -135,9 +135,8 @@ impl Layout<'_> {
             &new.storage,
             VolumeKind::Disk,
         );
-        let key = key.map_err(|it| {
-            Status::failed_precondition(format!("at the recovery site, {}", it.message()))
-        })?;
+        let key =
+            key.map_err(|it| Error::refused(format!("at the recovery site, {}", it.message())))?;
         Ok(ReplicaFile { path: key.map(|key| key.name(&new.path)).unwrap_or(new.path), ..new })
     }
 
@@ -146,11 +145,11 @@ impl Layout<'_> {
         disks.any(|disk| !disk.read_only && disk.path == Path::new(path))
     }
 
-    fn storage_for(&self, file: &File) -> Result<String, Status> {
+    fn storage_for(&self, file: &File) -> Result<String, Error> {
         let site = self.state.dr.sites.get(&self.peer);
         let name = site.and_then(|site| site.storages.get(&file.storage)).unwrap_or(&file.storage);
         self.state.storage(name).map(|_| name.clone()).map_err(|_| {
-            Status::failed_precondition(format!(
+            Error::refused(format!(
                 "the recovery site has no storage {}; add it there, or run `bell --context RECOVERY-SITE site set \
                  {} --map-storage {}=OURS`",
                 excerpt(name),
@@ -168,7 +167,7 @@ impl Layout<'_> {
         name: &str,
         storage: &str,
         old: &ReplicaVm,
-    ) -> Result<ReplicaFile, Status> {
+    ) -> Result<ReplicaFile, Error> {
         let root = self.state.storage(storage).map_err(refusal)?.path;
         let plain = root.join(DIRECTORY).join(self.id).join(format!("{vm}.{name}"));
         let plain = plain.display().to_string();
@@ -228,12 +227,12 @@ pub fn reference(state: &State, file: &ReplicaFile) -> v1::FileRef {
 }
 
 /// Deletes an unused file. A missing file is not an error.
-async fn delete(controller: &Controller, file: &ReplicaFile) -> Result<(), Status> {
+async fn delete(controller: &Controller, file: &ReplicaFile) -> Result<(), Error> {
     let storage = controller.state().storage(&file.storage).map_err(refusal)?;
     let worker = Worker::find(controller, &storage, None).await?;
     let file = v1::FileRef { storage: Some(storage_ref(&storage)), path: file.path.clone() };
     let removed = worker.client.clone().remove_file(within(CALL_TIMEOUT, file)).await;
-    removed.map(drop).map_err(|status| worker.failed(&status))
+    removed.map(drop).map_err(|status| worker.failed(&status.into()))
 }
 
 /// Deletes files that no record will refer to again. A failure only wastes space.

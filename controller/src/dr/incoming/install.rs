@@ -9,7 +9,6 @@ use bellwether_core::storage::catalog::{Volume, VolumeKind, VolumeState, check_n
 use bellwether_failpoint as failpoint;
 use bellwether_proto::v1;
 use bellwether_types::{Epoch, StateFileRef, VmId};
-use tonic::Status;
 
 use super::described::{self, Described};
 use super::files::{self, Layout};
@@ -17,6 +16,7 @@ use super::local::{LocalVm, arrival_plan, local_vm};
 use super::{points, quarantine, reported, run};
 use crate::backup::mover::Job;
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 use crate::dr::change;
 use crate::dr::incoming::Incoming;
 
@@ -26,7 +26,7 @@ pub async fn promote(
     controller: &Arc<Controller>,
     replication: &Replication,
     number: u64,
-) -> Result<(Encoded, BTreeMap<String, String>), Status> {
+) -> Result<(Encoded, BTreeMap<String, String>), Error> {
     controller.part::<Incoming>().end_stream(&replication.id);
     let job = |replica| Job::Promote(v1::PromoteJob { replica, number });
     let point = points::restored(replication, run(controller, replication, job).await?)?;
@@ -44,7 +44,7 @@ pub async fn install(
     controller: &Arc<Controller>,
     replication: &Replication,
     vm: VmId,
-) -> Result<(), Status> {
+) -> Result<(), Error> {
     let turn = Arc::clone(&controller.part::<Incoming>().install_turn).lock_owned().await;
     let (new, spare) = build(&controller.state(), replication, vm)?;
     let (id, generation) = (replication.id.clone(), replication.generation);
@@ -56,9 +56,9 @@ pub async fn install(
         drop(turn);
         failpoint::hold("dr.arrival.installed").await;
         files::discard(&controller, spare).await;
-        Ok::<(), Status>(())
+        Ok::<(), Error>(())
     });
-    task.await.map_err(|error| Status::internal(format!("install VM {vm}: {error}")))?
+    task.await.map_err(|error| Error::internal(format!("install VM {vm}: {error}")))?
 }
 
 /// Builds the record with which an arriving VM is created or updated at this site. Also returns the replica's files
@@ -67,9 +67,9 @@ pub(super) fn build(
     state: &State,
     replication: &Replication,
     id: VmId,
-) -> Result<(Install, Vec<ReplicaFile>), Status> {
+) -> Result<(Install, Vec<ReplicaFile>), Error> {
     let Role::Arriving { point: Some(point), start, quarantines, .. } = &replication.role else {
-        return Err(Status::aborted("no VMs are arriving"));
+        return Err(Error::aborted("no VMs are arriving"));
     };
     let mut point = points::decode(point)?;
     quarantine::add(&mut point, quarantines);
@@ -101,7 +101,7 @@ fn volumes(
     layout: &Layout<'_>,
     sent: &v1::ReplicaVm,
     vm_name: &str,
-) -> Result<BTreeMap<String, Volume>, Status> {
+) -> Result<BTreeMap<String, Volume>, Error> {
     let state = layout.state;
     let files = Described::of(sent)?.files;
     let is_free = |name: &str| {
@@ -145,7 +145,7 @@ fn volumes(
     Ok(volumes)
 }
 
-fn memory(sent: &v1::ReplicaVm) -> Result<Option<Memory>, Status> {
+fn memory(sent: &v1::ReplicaVm) -> Result<Option<Memory>, Error> {
     let Some(file) = sent.memory.clone() else { return Ok(None) };
     Ok(Some(Memory {
         file: StateFileRef::try_from(file)?,

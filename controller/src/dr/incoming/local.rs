@@ -15,11 +15,11 @@ use bellwether_types::spec::NAME_LEN_MAX;
 use bellwether_types::text::excerpt;
 use bellwether_types::vm::{NicSpec, Spec};
 use bellwether_types::{Arbiter, ClusterId, Mac, VmId, VmRules};
-use tonic::{Code, Status};
 
 use super::described::{Described, invalid, network_name};
 use crate::backup::record::{self, Recorded};
 use crate::base::commit::refusal;
+use crate::base::error::{Error, ErrorKind};
 
 /// How many of the fallback names from [`alternatives`] are compared with a returning VM's name, to detect that the
 /// other site renamed the VM only to avoid a name conflict.
@@ -45,7 +45,7 @@ pub fn local_vm(
     vm: &v1::ReplicaVm,
     paths: &BTreeMap<String, String>,
     plan: Option<&v1::RecoveryPlan>,
-) -> Result<LocalVm, Status> {
+) -> Result<LocalVm, Error> {
     let (vm, notes) = Arrival::of(state, replication, plan).vm(vm, paths)?;
     let Vm { spec, changes, rules, arbiter, profile, .. } = vm;
     Ok(LocalVm { spec, changes, rules, arbiter, profile, notes })
@@ -53,7 +53,7 @@ pub fn local_vm(
 
 /// Checks that an arriving VM could be created. Before the check, it drops the VM's start dependencies on VMs that do
 /// not exist here yet, such as other members of its group.
-pub fn check_creatable(state: &State, vm: &mut Vm) -> Result<(), Status> {
+pub fn check_creatable(state: &State, vm: &mut Vm) -> Result<(), Error> {
     vm.rules.start_after.retain(|other| state.vms.contains_key(other));
     if state.vms.contains_key(&vm.id) {
         state.check_addresses(vm).map_err(refusal)
@@ -81,7 +81,7 @@ impl<'a> Arrival<'a> {
     }
 
     /// Builds the VM with placeholders for its files, and fails if this site could not create it.
-    pub fn draft(&self, sent: &v1::ReplicaVm) -> Result<(Vm, Vec<String>), Status> {
+    pub fn draft(&self, sent: &v1::ReplicaVm) -> Result<(Vm, Vec<String>), Error> {
         let (mut vm, notes) = self.vm(sent, &Described::of(sent)?.placeholders())?;
         check_creatable(self.state, &mut vm)?;
         Ok((vm, notes))
@@ -91,7 +91,7 @@ impl<'a> Arrival<'a> {
         &self,
         sent: &v1::ReplicaVm,
         paths: &BTreeMap<String, String>,
-    ) -> Result<(Vm, Vec<String>), Status> {
+    ) -> Result<(Vm, Vec<String>), Error> {
         let Described { id, mut record, files, .. } = Described::of(sent)?;
         let kept = self.state.vms.get(&id);
         self.map_nics(sent, &mut record, kept)?;
@@ -99,11 +99,10 @@ impl<'a> Arrival<'a> {
         // Clear the cluster ID, so that the record's node IDs match no node here.
         record.cluster_id.clear();
         let recorded = record::read(self.state, &record, &name);
-        let Recorded { definition, mut notes } =
-            recorded.map_err(|status| match status.code() {
-                Code::DataLoss => invalid(sent, status.message()),
-                _ => status,
-            })?;
+        let Recorded { definition, mut notes } = recorded.map_err(|error| match error.kind() {
+            ErrorKind::Damaged => invalid(sent, error.message()),
+            _ => error,
+        })?;
         if kept.is_some() {
             notes.clear();
         } else if !definition.forwards.is_empty() {
@@ -208,7 +207,7 @@ impl<'a> Arrival<'a> {
         sent: &v1::ReplicaVm,
         record: &mut v1::BackedUpVm,
         kept: Option<&Vm>,
-    ) -> Result<(), Status> {
+    ) -> Result<(), Error> {
         let is_own = record.cluster_id == record::cluster_id(self.state);
         let site = self.state.dr.sites.get(&self.peer).filter(|_| !is_own);
         // If a NIC used a pre-existing tap device when the VM last ran here, it must not return to that device while
@@ -246,19 +245,19 @@ impl<'a> Arrival<'a> {
     }
 
     /// The error for an unmapped network. It does not reveal which networks this site has.
-    fn barred(&self, vm: &v1::ReplicaVm, theirs: &str) -> Status {
+    fn barred(&self, vm: &v1::ReplicaVm, theirs: &str) -> Error {
         let (site, theirs) = (self.state.site_name(self.peer), excerpt(theirs));
-        Status::failed_precondition(format!(
+        Error::refused(format!(
             "VM {} has a NIC on {theirs}, and the recovery site allows only mapped networks; run `bell --context \
              RECOVERY-SITE site set {site} --map-network {theirs}=OURS`",
             vm.name
         ))
     }
 
-    fn unmapped(&self, vm: &v1::ReplicaVm, theirs: &str, ours: &str) -> Status {
+    fn unmapped(&self, vm: &v1::ReplicaVm, theirs: &str, ours: &str) -> Error {
         let (site, theirs, ours) =
             (self.state.site_name(self.peer), excerpt(theirs), excerpt(ours));
-        Status::failed_precondition(format!(
+        Error::refused(format!(
             "VM {} has a NIC on {theirs}, and the recovery site has no network {ours}; create it there, or run \
              `bell --context RECOVERY-SITE site set {site} --map-network {theirs}=OURS`",
             vm.name
@@ -273,7 +272,7 @@ impl<'a> Arrival<'a> {
         sent: &v1::ReplicaVm,
         record: &v1::BackedUpVm,
         notes: &mut Vec<String>,
-    ) -> Result<(), Status> {
+    ) -> Result<(), Error> {
         let kept = self.state.vms.get(&vm.id).map(|kept| &kept.profile);
         let planned =
             |name: &String| self.plan.and_then(|plan| plan.addresses.get(name)).map(String::as_str);
@@ -331,8 +330,8 @@ fn nic_of(vm: &Vm, mac: Mac) -> Option<(NicSpec, String)> {
     Some((nic, vm.profile.attachment(mac).map(|it| it.network.clone()).unwrap_or_default()))
 }
 
-fn unusable(vm: &str, address: &str, network: &str, overlay: &Overlay) -> Status {
-    Status::failed_precondition(format!(
+fn unusable(vm: &str, address: &str, network: &str, overlay: &Overlay) -> Error {
+    Error::refused(format!(
         "the plan gives VM {vm} the address {}, which is not free on network {network}; choose a free one from {} \
          to {}",
         excerpt(address),

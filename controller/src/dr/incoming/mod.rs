@@ -28,11 +28,11 @@ pub use arrival::{
 use bellwether_core::dr::Replication;
 use bellwether_proto::v1;
 use bellwether_proto::v1::replica_frame::Kind;
-use tonic::Status;
 
 use super::jobs;
 use crate::backup::mover::{Job, Mover, Output};
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 pub use failover::{failover, failover_in_plan};
 pub use files::first_paths;
 pub use install::{install, promote};
@@ -49,7 +49,7 @@ async fn start(
     controller: &Controller,
     replication: &Replication,
     job: impl FnOnce(Option<v1::ReplicaRef>) -> Job,
-) -> Result<Mover, Status> {
+) -> Result<Mover, Error> {
     let replica = jobs::replica_ref(&controller.state(), replication)?;
     let turn = controller.part::<Incoming>().next_turn(&replication.id);
     jobs::anywhere(controller, turn, job(Some(replica))).await
@@ -61,7 +61,7 @@ async fn run(
     controller: &Controller,
     replication: &Replication,
     job: impl FnOnce(Option<v1::ReplicaRef>) -> Job,
-) -> Result<Vec<Kind>, Status> {
+) -> Result<Vec<Kind>, Error> {
     let mut frames = Vec::new();
     let mut mover = start(controller, replication, job).await?;
     let ended = mover.drain(|output| {

@@ -6,12 +6,12 @@ use bellwether_core::State;
 use bellwether_core::command::Change;
 use bellwether_proto::v1;
 use bellwether_types::{VmId, VmPatch};
-use tonic::Status;
 
 use super::described::Described;
 use super::local::Arrival;
 use crate::base::commit::commit;
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 use crate::tasks::Running;
 
 /// Gives each copy the name that its VM would get if it arrived now. A failure does not affect the point, and the next
@@ -36,7 +36,7 @@ fn new_name(state: &State, sent: &v1::ReplicaVm, vm: &Described) -> Option<Strin
     state.may_rename_copy(vm.id, &name).then_some(name)
 }
 
-async fn rename(controller: &Arc<Controller>, vm: VmId, name: String) -> Result<(), Status> {
+async fn rename(controller: &Arc<Controller>, vm: VmId, name: String) -> Result<(), Error> {
     let _reserved = Running::reserve_name(controller, &name).await?;
     let (name, patch) = (Some(name), VmPatch::default());
     commit(controller, Change::Reconfigure { vm, name, patch, hardware: Vec::new() }).await?;

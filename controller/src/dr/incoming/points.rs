@@ -8,17 +8,17 @@ use bellwether_proto::v1;
 use bellwether_proto::v1::replica_frame::Kind;
 use bellwether_types::VmId;
 use prost::Message;
-use tonic::Status;
 
 use super::run;
 use crate::backup::mover::Job;
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 
 /// Lists the recovery points, oldest first.
 pub async fn points(
     controller: &Arc<Controller>,
     replication: &Replication,
-) -> Result<Vec<v1::RecoveryPoint>, Status> {
+) -> Result<Vec<v1::RecoveryPoint>, Error> {
     let job = |replica| Job::Points(v1::PointsJob { replica, choice: None });
     let listed = |frame| match frame {
         Kind::Listed(point) => Some(point),
@@ -32,7 +32,7 @@ pub async fn point(
     controller: &Arc<Controller>,
     replication: &Replication,
     choice: &v1::PointChoice,
-) -> Result<v1::ReplicaPoint, Status> {
+) -> Result<v1::ReplicaPoint, Error> {
     let job = |replica| Job::Points(v1::PointsJob { replica, choice: Some(choice.clone()) });
     restored(replication, run(controller, replication, job).await?)
 }
@@ -48,10 +48,10 @@ pub async fn delete_point(
     controller: &Arc<Controller>,
     replication: &Replication,
     number: u64,
-) -> Result<(), Status> {
+) -> Result<(), Error> {
     // Refuse the number 0, because the removal job takes it to mean the whole journal.
     if number == 0 {
-        return Err(Status::invalid_argument("give the number of the recovery point to delete"));
+        return Err(Error::invalid("give the number of the recovery point to delete"));
     }
     let job =
         |replica| Job::RemoveReplica(v1::RemoveReplicaJob { replica, files: Vec::new(), number });
@@ -62,13 +62,13 @@ pub async fn delete_point(
 pub(super) fn restored(
     replication: &Replication,
     frames: Vec<Kind>,
-) -> Result<v1::ReplicaPoint, Status> {
+) -> Result<v1::ReplicaPoint, Error> {
     let point = frames.into_iter().find_map(|frame| match frame {
         Kind::Restored(point) => Some(point),
         _ => None,
     });
     point.ok_or_else(|| {
-        Status::not_found(format!(
+        Error::not_found(format!(
             "replication {0} has no such recovery point; see `bell replication status {0}`",
             replication.name
         ))
@@ -80,13 +80,13 @@ pub(super) fn vm_of<'a>(
     replication: &Replication,
     point: &'a v1::ReplicaPoint,
     id: VmId,
-) -> Result<&'a v1::ReplicaVm, Status> {
+) -> Result<&'a v1::ReplicaVm, Error> {
     let name = replication.vms.get(&id).map_or("", |vm| vm.name.as_str());
     point.vms.iter().find(|vm| vm.vm_id == id.to_string()).ok_or_else(|| not_in_point(name))
 }
 
-pub fn not_in_point(vm: &str) -> Status {
-    Status::failed_precondition(format!("the recovery point lacks VM {vm}; choose a newer one"))
+pub fn not_in_point(vm: &str) -> Error {
+    Error::refused(format!("the recovery point lacks VM {vm}; choose a newer one"))
 }
 
 /// Where this site has the files of a VM, by their names.
@@ -101,7 +101,7 @@ pub(super) fn encode(mut point: v1::ReplicaPoint) -> Encoded {
     point.encode_to_vec()
 }
 
-pub(super) fn decode(encoded: &[u8]) -> Result<v1::ReplicaPoint, Status> {
+pub(super) fn decode(encoded: &[u8]) -> Result<v1::ReplicaPoint, Error> {
     v1::ReplicaPoint::decode(encoded)
-        .map_err(|error| Status::internal(format!("decode the recorded recovery point: {error}")))
+        .map_err(|error| Error::internal(format!("decode the recorded recovery point: {error}")))
 }

@@ -8,11 +8,11 @@ use bellwether_core::dr::Replication;
 use bellwether_core::readiness::Status as Readiness;
 use bellwether_proto::v1;
 use tokio::time::timeout;
-use tonic::Status;
 
 use super::Incoming;
 use super::rehearsal::{Arriving, Rehearsal, Round, arriving, untested};
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 
 /// Shorter than the owner's timeout for `CheckArrival`.
 const TEST_TIME_MAX: Duration = Duration::from_secs(6);
@@ -59,7 +59,7 @@ pub async fn preflight(
     point: &v1::ReplicaPoint,
     plan: Option<&v1::RecoveryPlan>,
     takeover: Takeover,
-) -> Result<Option<String>, Status> {
+) -> Result<Option<String>, Error> {
     check_owner(&controller.state(), replica, takeover)?;
     let built = arriving(&controller.state(), replica, point, plan);
     let name = &replica.name;
@@ -71,7 +71,7 @@ pub async fn preflight(
             match timeout(takeover.test_time_max(), test(controller, &replica.id, vms)).await {
                 Ok(readiness) => readiness,
                 Err(_) if matches!(takeover, Takeover::Switchover) => {
-                    return Err(Status::failed_precondition(format!(
+                    return Err(Error::refused(format!(
                         "the recovery site could not test {name} in time; check its nodes and storages with `bell \
                          cluster validate`, and try again"
                     )));
@@ -79,7 +79,7 @@ pub async fn preflight(
                 Err(_) => Readiness::Unknown("a node or a storage is slow".into()),
             }
         }
-        Err(status) => Readiness::NotReady(status.message().into()),
+        Err(error) => Readiness::NotReady(error.message().into()),
     };
     if matches!(readiness, Readiness::NotReady(_)) {
         controller.part::<Incoming>().retest(replica);
@@ -90,12 +90,12 @@ pub async fn preflight(
         (Readiness::NotReady(why), Takeover::Failover { force: true, .. }) => {
             Ok(Some(format!("{name} will not start here until this is fixed: {why}")))
         }
-        (Readiness::NotReady(why), Takeover::Failover { .. }) => Err(Status::failed_precondition(
-            format!("{name} would not start at this site: {why}; to fail over anyway, add --force"),
-        )),
-        (Readiness::NotReady(why), Takeover::Switchover) => Err(Status::failed_precondition(
-            format!("{name} would not start at the recovery site: {why}"),
-        )),
+        (Readiness::NotReady(why), Takeover::Failover { .. }) => Err(Error::refused(format!(
+            "{name} would not start at this site: {why}; to fail over anyway, add --force"
+        ))),
+        (Readiness::NotReady(why), Takeover::Switchover) => {
+            Err(Error::refused(format!("{name} would not start at the recovery site: {why}")))
+        }
     }
 }
 
@@ -104,14 +104,14 @@ pub(super) fn check_owner(
     state: &State,
     replica: &Replication,
     takeover: Takeover,
-) -> Result<(), Status> {
+) -> Result<(), Error> {
     let Some(why) = state.why_forgotten(replica) else { return Ok(()) };
     match takeover {
         Takeover::Failover { force: true, .. } => Ok(()),
-        Takeover::Failover { force: false, .. } => Err(Status::failed_precondition(format!(
+        Takeover::Failover { force: false, .. } => Err(Error::refused(format!(
             "{why}; to fail over anyway, stop the VMs there and add --force"
         ))),
-        Takeover::Switchover => Err(Status::failed_precondition(why)),
+        Takeover::Switchover => Err(Error::refused(why)),
     }
 }
 

@@ -13,7 +13,6 @@ use bellwether_proto::v1;
 use bellwether_proto::v1::replica_frame::Kind;
 use bellwether_types::VmId;
 use bellwether_types::size::describe;
-use tonic::{Code, Status};
 
 use super::described::{self, Described, EPOCH_MAX};
 use super::files::{self, Layout, Origins};
@@ -22,6 +21,7 @@ use super::{names, points, reported};
 use crate::backup::record;
 use crate::base::commit::Leading;
 use crate::base::controller::Controller;
+use crate::base::error::{Error, ErrorKind};
 use crate::dr::incoming::Incoming;
 use crate::dr::{change, find};
 
@@ -66,7 +66,7 @@ impl<'a> Receiving<'a> {
     }
 
     /// Converts a frame from the receiving data mover into the reply to the other site, if any.
-    pub async fn answer(&self, kind: Kind) -> Result<Option<Kind>, Status> {
+    pub async fn answer(&self, kind: Kind) -> Result<Option<Kind>, Error> {
         let (controller, id) = (&self.controller, &self.replication.id);
         match kind {
             Kind::Base(base) => {
@@ -99,7 +99,7 @@ impl<'a> Receiving<'a> {
 
     /// Validates and encodes the final point of a switchover. Its state files are deleted if the switchover is refused,
     /// so their paths must be checked before they are recorded.
-    fn checked(&self, point: v1::ReplicaPoint) -> Result<Encoded, Status> {
+    fn checked(&self, point: v1::ReplicaPoint) -> Result<Encoded, Error> {
         let now = find(self.controller, &self.replication.id)?;
         point.vms.iter().try_for_each(|vm| reported::check(&self.controller.state(), &now, vm))?;
         Ok(points::encode(point))
@@ -123,7 +123,7 @@ impl<'a> Inbound<'a> {
     }
 
     /// Checks a frame from the other site, and returns the frame to pass to the receiving data mover.
-    pub async fn admit(&mut self, kind: Kind) -> Result<Kind, Status> {
+    pub async fn admit(&mut self, kind: Kind) -> Result<Kind, Error> {
         let Receiving { controller, replication, .. } = *self.stream;
         match kind {
             Kind::Begin(point) => self.begin(point).await.map(Kind::Begin),
@@ -137,7 +137,7 @@ impl<'a> Inbound<'a> {
             }
             Kind::Memory(range) => {
                 if range.data.len() > RANGE_BYTES_MAX {
-                    return Err(Status::invalid_argument("a part of a state file is too long"));
+                    return Err(Error::invalid("a part of a state file is too long"));
                 }
                 let end = range.offset.saturating_add(range.data.len() as u64);
                 self.memory.reach(&controller.state(), replication, &range.vm_id, end)?;
@@ -146,16 +146,16 @@ impl<'a> Inbound<'a> {
             Kind::Mark(mark) => member(replication, &mark.vm_id).map(|_| Kind::Mark(mark)),
             Kind::Sealed(mut sealed) => {
                 let file = sealed.file.as_mut().filter(|file| file.epoch <= EPOCH_MAX);
-                let file = file.ok_or_else(|| Status::invalid_argument("a seal is not valid"))?;
+                let file = file.ok_or_else(|| Error::invalid("a seal is not valid"))?;
                 file.path.clear();
                 self.memory.reach(&controller.state(), replication, &sealed.vm_id, file.bytes)?;
                 Ok(Kind::Sealed(sealed))
             }
-            _ => Err(Status::invalid_argument("an owner does not send frames of this kind")),
+            _ => Err(Error::invalid("an owner does not send frames of this kind")),
         }
     }
 
-    async fn begin(&mut self, point: v1::ReplicaPoint) -> Result<v1::ReplicaPoint, Status> {
+    async fn begin(&mut self, point: v1::ReplicaPoint) -> Result<v1::ReplicaPoint, Error> {
         let v1::ReplicaPoint { mut vms, attempt, .. } = point;
         let Receiving { controller, replication: opened, .. } = *self.stream;
         self.begun_ms = self.stream.now_ms();
@@ -238,23 +238,23 @@ fn fingerprint(vms: &[v1::ReplicaVm]) -> u64 {
 async fn stored_origins(
     controller: &Arc<Controller>,
     replication: &Replication,
-) -> Result<Origins, Status> {
+) -> Result<Origins, Error> {
     if !replication.vms.keys().any(|id| controller.state().vms.contains_key(id)) {
         return Ok(Origins::new());
     }
     let vms = match points::point(controller, replication, &v1::PointChoice::default()).await {
         Ok(point) => point.vms,
-        Err(status) if status.code() == Code::NotFound => Vec::new(),
-        Err(status) => return Err(status),
+        Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+        Err(error) => return Err(error),
     };
     let own = record::cluster_id(&controller.state());
     let described = vms.iter().filter_map(|vm| Described::of(vm).ok());
     Ok(files::origins(&Vec::from_iter(described.filter(|vm| vm.record.cluster_id != own))))
 }
 
-fn member(replication: &Replication, vm_id: &str) -> Result<VmId, Status> {
+fn member(replication: &Replication, vm_id: &str) -> Result<VmId, Error> {
     let id = vm_id.parse::<VmId>().ok().filter(|id| replication.vms.contains_key(id));
-    id.ok_or_else(|| Status::invalid_argument("a state file belongs to no VM of the replication"))
+    id.ok_or_else(|| Error::invalid("a state file belongs to no VM of the replication"))
 }
 
 /// Enforces the size limits on the state files that arrive in one stream.
@@ -275,7 +275,7 @@ impl Memory {
         replication: &Replication,
         vm_id: &str,
         end: u64,
-    ) -> Result<(), Status> {
+    ) -> Result<(), Error> {
         let id = member(replication, vm_id)?;
         let length = self.lengths.entry(id).or_default();
         if end <= *length {
@@ -287,7 +287,7 @@ impl Memory {
         let limit = memory_mib.saturating_mul(STATE_FILE_FACTOR << 20);
         let hole = self.holes_mib.get(&id).map_or(0, |mib| mib << 20);
         if end.saturating_sub(STATE_FILE_EXTRA_BYTES + hole) > limit {
-            return Err(Status::resource_exhausted(format!(
+            return Err(Error::exhausted(format!(
                 "a state file has grown to over {STATE_FILE_FACTOR} times the VM's memory; switch over when the \
                  guest is less busy, or with --cold"
             )));
@@ -295,7 +295,7 @@ impl Memory {
         let quota = state.dr.sites.get(&replication.peer).map_or(0, |site| site.quota_bytes);
         let used = state.site_used_bytes(replication.peer);
         if quota != 0 && used.saturating_add(self.lengths.values().sum()) > quota {
-            return Err(Status::resource_exhausted(format!(
+            return Err(Error::exhausted(format!(
                 "the VMs' memory does not fit the quota of {}; raise it at the recovery site with `bell site set {} \
                  --quota SIZE`, or switch over with --cold",
                 describe(quota),

@@ -1,19 +1,20 @@
 //! This leader's in-memory status of the incoming streams. None of it is replicated.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bellwether_core::dr::{Replication, ReplicationId};
 use bellwether_core::readiness::Status as Readiness;
 use bellwether_proto::v1;
 use bellwether_replica::Receiver;
 use bellwether_types::VmId;
+use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
-use tonic::{Code, Status};
 
 use super::points::point;
 use super::rehearsal::untested;
 use crate::base::controller::Controller;
+use crate::base::error::{Error, ErrorKind};
 use crate::dr::find;
 
 /// The link's rate is the average over this time.
@@ -109,7 +110,7 @@ async fn read_newest(controller: Arc<Controller>, id: ReplicationId) {
     };
     let newest = match point(&controller, &replication, &v1::PointChoice::default()).await {
         Ok(point) => Newest::At(point.summary.map_or(0, |it| it.until_ms)),
-        Err(status) if status.code() == Code::NotFound => Newest::Absent,
+        Err(error) if error.kind() == ErrorKind::NotFound => Newest::Absent,
         Err(_) => Newest::Unknown,
     };
     controller.part::<Incoming>().replace_newest(&id, Newest::Asked, newest);
@@ -118,35 +119,38 @@ async fn read_newest(controller: Arc<Controller>, id: ReplicationId) {
 impl Incoming {
     /// Clears this leader's in-memory state of all replicas, including their readiness, and ends all incoming streams.
     pub fn forget(&self) {
-        self.lock().clear();
+        self.entries.lock().clear();
         self.set_readiness(BTreeMap::new());
     }
 
     /// Whether the VMs of a replica's newest point would start at this site.
     pub fn readiness(&self, replica: &Replication) -> Readiness {
         let version = self.version(replica);
-        let results = self.readiness.lock().unwrap_or_else(PoisonError::into_inner);
+        let results = self.readiness.lock();
         let current = results.get(&replica.id).filter(|(tested, _)| *tested == version);
         current.map_or_else(untested, |(_, result)| result.clone())
     }
 
     pub(super) fn set_readiness(&self, results: BTreeMap<ReplicationId, (Version, Readiness)>) {
-        *self.readiness.lock().unwrap_or_else(PoisonError::into_inner) = results;
+        *self.readiness.lock() = results;
     }
 
     /// Discards the results of a replica's readiness tests.
     pub(super) fn retest(&self, replica: &Replication) {
-        self.outdated.lock().unwrap_or_else(PoisonError::into_inner).extend(replica.vms.keys());
-        self.readiness.lock().unwrap_or_else(PoisonError::into_inner).remove(&replica.id);
+        self.outdated.lock().extend(replica.vms.keys());
+        self.readiness.lock().remove(&replica.id);
         self.changed.notify_one();
     }
 
     pub(super) fn take_outdated(&self) -> BTreeSet<VmId> {
-        std::mem::take(&mut *self.outdated.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *self.outdated.lock())
     }
 
     pub(super) fn version(&self, replica: &Replication) -> Version {
-        (replica.generation, self.lock().get(&replica.id).and_then(|entry| entry.fingerprint))
+        (
+            replica.generation,
+            self.entries.lock().get(&replica.id).and_then(|entry| entry.fingerprint),
+        )
     }
 
     pub(super) fn note_fingerprint(&self, id: &str, fingerprint: u64) {
@@ -156,21 +160,15 @@ impl Incoming {
     }
 
     pub(super) fn remove(&self, id: &str) {
-        self.lock().remove(id);
+        self.entries.lock().remove(id);
     }
 
     /// Registers a new stream, and ends the previous one. The returned receiver completes when a later stream replaces
     /// this one.
-    pub(super) fn begin_stream(
-        &self,
-        id: &str,
-        term: u64,
-    ) -> Result<oneshot::Receiver<()>, Status> {
+    pub(super) fn begin_stream(&self, id: &str, term: u64) -> Result<oneshot::Receiver<()>, Error> {
         self.with(id, |entry| {
             if term < entry.term {
-                return Err(Status::aborted(
-                    "a newer leader of the owner site has opened a stream",
-                ));
+                return Err(Error::aborted("a newer leader of the owner site has opened a stream"));
             }
             let (stream, ended) = oneshot::channel();
             (entry.stream, entry.term) = (Some(stream), term);
@@ -268,11 +266,7 @@ impl Incoming {
     }
 
     fn with<T>(&self, id: &str, change: impl FnOnce(&mut Entry) -> T) -> T {
-        change(self.lock().entry(id.to_owned()).or_default())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<ReplicationId, Entry>> {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
+        change(self.entries.lock().entry(id.to_owned()).or_default())
     }
 }
 

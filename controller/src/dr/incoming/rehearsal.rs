@@ -19,13 +19,13 @@ use bellwether_types::vm::Spec;
 use bellwether_types::{ClusterId, NodeId, VmId};
 use futures::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
-use tonic::{Code, Status};
 
 use super::arrival::stand_in;
 use super::local::{Arrival, local_vm};
 use super::reception::Version;
 use super::{points, reported};
 use crate::base::controller::Controller;
+use crate::base::error::{Error, ErrorKind};
 use crate::base::pace::with_cpu_time;
 use crate::dr::incoming::Incoming;
 use crate::vms::readiness::test_start;
@@ -57,7 +57,7 @@ pub(super) struct Rehearsal {
 struct Read {
     version: Version,
     due_ms: u64,
-    point: Result<v1::ReplicaPoint, Status>,
+    point: Result<v1::ReplicaPoint, Error>,
 }
 
 struct Tested {
@@ -139,7 +139,7 @@ impl Rehearsal {
                 Vec::from_iter(batch.iter().map(|it| points::point(controller, &it.2, &newest)));
             for ((_, version, replica), point) in batch.iter().zip(join_all(reads).await) {
                 let wait_ms = match &point {
-                    Err(status) if status.code() != Code::NotFound => {
+                    Err(error) if error.kind() != ErrorKind::NotFound => {
                         RETEST_MS_MIN / RETRIES_PER_RETEST
                     }
                     _ => REREAD_MS,
@@ -168,10 +168,10 @@ impl Rehearsal {
                     }
                     by_site.entry(replica.peer).or_default().extend(vms);
                 }
-                Err(status) if status.code() == Code::Aborted => {
-                    round.note(id, Readiness::Unknown(status.message().into()));
+                Err(error) if error.kind() == ErrorKind::Aborted => {
+                    round.note(id, Readiness::Unknown(error.message().into()));
                 }
-                Err(status) => round.note(id, Readiness::NotReady(status.message().into())),
+                Err(error) => round.note(id, Readiness::NotReady(error.message().into())),
             }
         }
         for vms in by_site.into_values() {
@@ -315,9 +315,9 @@ pub(super) fn arriving(
     replica: &Replication,
     point: &v1::ReplicaPoint,
     plan: Option<&v1::RecoveryPlan>,
-) -> Result<Vec<Arriving>, Status> {
+) -> Result<Vec<Arriving>, Error> {
     if state.is_shut_down() {
-        return Err(Status::failed_precondition(SHUT_DOWN));
+        return Err(Error::refused(SHUT_DOWN));
     }
     let one = |id: VmId| {
         let sent = points::vm_of(replica, point, id)?;

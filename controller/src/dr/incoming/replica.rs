@@ -12,7 +12,6 @@ use bellwether_proto::v1;
 use bellwether_types::text::excerpt;
 use bellwether_types::{ClusterId, VmId};
 use prost::Message;
-use tonic::{Code, Status};
 use uuid::Uuid;
 
 use super::arrival::check_macs;
@@ -24,6 +23,7 @@ use crate::backup::mover::{Access, Job, Mover};
 use crate::backup::{Activity, record, repository};
 use crate::base::commit::{Leading, refusal};
 use crate::base::controller::Controller;
+use crate::base::error::{Error, ErrorKind};
 use crate::dr::incoming::Incoming;
 use crate::dr::{change, outgoing};
 
@@ -33,11 +33,11 @@ pub async fn create(
     controller: &Arc<Controller>,
     peer: ClusterId,
     request: v1::CreateReplicaRequest,
-) -> Result<(), Status> {
+) -> Result<(), Error> {
     let known = controller.state().dr.replications.get(&request.id).map(|it| it.peer);
     match known {
         Some(known) if known == peer => return Ok(()),
-        Some(_) => return Err(Status::already_exists("another site uses this replication's ID")),
+        Some(_) => return Err(Error::already_exists("another site uses this replication's ID")),
         None => {}
     }
     let vms = first_files(&controller.state(), peer, &request)?;
@@ -48,7 +48,7 @@ pub async fn create(
         let access = Access::to(controller, &seed_repository)?;
         for (id, vm) in &vms {
             newest_backup(controller, &access, peer, *id).await?.ok_or_else(|| {
-                Status::failed_precondition(format!(
+                Error::refused(format!(
                     "repository {seed_repository} of the recovery site has no good backup of VM {}; back it up \
                      into that repository, or enable replication without a seed",
                     vm.name
@@ -74,10 +74,10 @@ pub(super) fn first_files(
     state: &State,
     peer: ClusterId,
     request: &v1::CreateReplicaRequest,
-) -> Result<BTreeMap<VmId, ReplicaVm>, Status> {
+) -> Result<BTreeMap<VmId, ReplicaVm>, Error> {
     let id = request.id.as_str();
     if !Uuid::parse_str(id).is_ok_and(|uuid| uuid.to_string() == id) {
-        return Err(Status::invalid_argument(format!("`{}` is not a UUID", excerpt(id))));
+        return Err(Error::invalid(format!("`{}` is not a UUID", excerpt(id))));
     }
     check_name("replication", &request.name).map_err(refusal)?;
     new_members(&Layout { state, id, peer }, false, &request.vms)
@@ -88,14 +88,14 @@ fn new_members(
     layout: &Layout<'_>,
     is_home: bool,
     sent: &[v1::ReplicaVm],
-) -> Result<BTreeMap<VmId, ReplicaVm>, Status> {
+) -> Result<BTreeMap<VmId, ReplicaVm>, Error> {
     let Layout { state, peer, .. } = *layout;
     let (arrival, mut vms) = (Arrival { state, peer, is_home, plan: None }, BTreeMap::new());
     for (sent, vm) in sent.iter().zip(&described::from_peer(state, sent, None)?) {
         // Refuse an ID that a VM here already has. That VM would be mistaken for an earlier copy of the replicated VM,
         // and its disks would be overwritten.
         if let Some(kept) = state.vms.get(&vm.id) {
-            return Err(Status::already_exists(still_here(state, peer, kept, &sent.name)));
+            return Err(Error::already_exists(still_here(state, peer, kept, &sent.name)));
         }
         check_macs(state, &arrival.draft(sent)?.0)?;
         vms.insert(vm.id, layout.place((sent, vm), &ReplicaVm::default(), &Origins::new(), 0)?);
@@ -126,7 +126,7 @@ pub async fn extend(
     replication: &Replication,
     generation: u64,
     mut sent: Vec<v1::ReplicaVm>,
-) -> Result<(), Status> {
+) -> Result<(), Error> {
     let Replication { id, peer, is_home, .. } = replication;
     let known = Vec::from_iter(replication.vms.keys().map(ToString::to_string));
     sent.retain(|vm| !known.contains(&vm.vm_id));
@@ -146,12 +146,12 @@ async fn newest_backup(
     access: &Access,
     peer: ClusterId,
     vm: VmId,
-) -> Result<Option<v1::Backup>, Status> {
+) -> Result<Option<v1::Backup>, Error> {
     let choice = v1::BackupChoice { vm: vm.to_string(), ..<_>::default() };
     let opened = match repository::open(controller, access, choice, false).await {
         Ok((_, opened)) => opened,
-        Err(status) if status.code() == Code::NotFound => return Ok(None),
-        Err(status) => return Err(status),
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        Err(error) => return Err(error),
     };
     let record = v1::BackedUpVm::decode(opened.specification.as_slice()).unwrap_or_default();
     let is_theirs = record.cluster_id == peer.to_string();
@@ -159,16 +159,16 @@ async fn newest_backup(
 }
 
 /// Restores the newest backups into the replica's files. What cannot be restored is sent over the link instead.
-pub async fn seed(controller: &Arc<Controller>, replication: &Replication) -> Result<(), Status> {
+pub async fn seed(controller: &Arc<Controller>, replication: &Replication) -> Result<(), Error> {
     if let Ok(access) = Access::to(controller, &replication.seed_repository) {
         for (id, vm) in &replication.vms {
             let seeded = async {
                 let backup = newest_backup(controller, &access, replication.peer, *id).await?;
-                let backup = backup.ok_or_else(|| Status::not_found("its backup is gone"))?;
+                let backup = backup.ok_or_else(|| Error::not_found("its backup is gone"))?;
                 restore(controller, &access, &backup, vm).await
             };
             match seeded.await {
-                Err(status) if status.code() != Code::Aborted => {
+                Err(status) if status.kind() != ErrorKind::Aborted => {
                     tracing::warn!(vm_id = %id, error = status.message(), "cannot seed a replica");
                 }
                 other => other?,
@@ -183,7 +183,7 @@ async fn restore(
     access: &Access,
     backup: &v1::Backup,
     vm: &ReplicaVm,
-) -> Result<(), Status> {
+) -> Result<(), Error> {
     let _pin = controller.part::<Activity>().pin(&access.name, &backup.id);
     let target = |stored: &v1::BackupFile| {
         // Skip a backed-up file that is larger than the replica's file. It is a different disk, and the quota for the
@@ -207,9 +207,9 @@ async fn restore(
 pub async fn demote(
     controller: &Arc<Controller>,
     replication: &Replication,
-) -> Result<BTreeMap<VmId, ReplicaVm>, Status> {
+) -> Result<BTreeMap<VmId, ReplicaVm>, Error> {
     let Role::Leaving { unreplicated, base_tokens } = replication.role.clone() else {
-        return Err(Status::aborted("no VMs are leaving"));
+        return Err(Error::aborted("no VMs are leaving"));
     };
     let (point, vms) = as_replica(&controller.state(), replication)?;
     for (id, placed) in &vms {
@@ -231,7 +231,7 @@ pub async fn demote(
 pub(super) fn as_replica(
     state: &State,
     replication: &Replication,
-) -> Result<(v1::ReplicaPoint, BTreeMap<VmId, ReplicaVm>), Status> {
+) -> Result<(v1::ReplicaPoint, BTreeMap<VmId, ReplicaVm>), Error> {
     let layout = Layout { state, id: &replication.id, peer: replication.peer };
     let (mut point, mut vms) = (v1::ReplicaPoint::default(), replication.vms.clone());
     for (id, placed) in &mut vms {
@@ -270,7 +270,7 @@ fn kept_file(
     layout: &Layout<'_>,
     vm: &Vm,
     source: &v1::BackupSource,
-) -> Result<ReplicaFile, Status> {
+) -> Result<ReplicaFile, Error> {
     let path = source.file.clone().unwrap_or_default().path;
     let volume = layout.state.catalog.volumes.get(&path);
     let (storage, bytes) = (volume.map(|it| it.storage.as_str()), volume.map_or(0, |it| it.bytes));
@@ -286,7 +286,7 @@ fn kept_file(
 pub async fn remove_files(
     controller: &Arc<Controller>,
     replication: &Replication,
-) -> Result<(), Status> {
+) -> Result<(), Error> {
     let id = replication.id.clone();
     controller.part::<Incoming>().end_stream(&id);
     let files = spare_files(&controller.state(), replication);

@@ -8,15 +8,15 @@ use bellwether_core::dr::Replication;
 use bellwether_proto::v1;
 use bellwether_types::VmId;
 use bellwether_types::text::excerpt;
-use tonic::Status;
 
 use super::described::Described;
 use super::files::Layout;
 use crate::backup::record;
 use crate::base::agents;
+use crate::base::error::Error;
 
 /// Refuses a VM if any of its file paths is not one that this site chose for that VM.
-pub fn check(state: &State, replication: &Replication, vm: &v1::ReplicaVm) -> Result<(), Status> {
+pub fn check(state: &State, replication: &Replication, vm: &v1::ReplicaVm) -> Result<(), Error> {
     let Described { id, files, .. } = Described::of(vm)?;
     let layout = Layout { state, id: &replication.id, peer: replication.peer };
     let placed = replication.vms.get(&id).into_iter().flat_map(|it| it.files.values());
@@ -55,8 +55,8 @@ fn is_state_file(state: &State, id: VmId, file: &v1::StateFile) -> bool {
     rest.and_then(|rest| rest.strip_suffix(".state")).is_some_and(|it| it.parse::<u64>().is_ok())
 }
 
-fn foreign(vm: &v1::ReplicaVm, path: &str) -> Status {
-    Status::failed_precondition(format!(
+fn foreign(vm: &v1::ReplicaVm, path: &str) -> Error {
+    Error::refused(format!(
         "the recovery point gives VM {} the file `{}`, which is not one of its replica; the replica is damaged \
          or has been tampered with, so restore the VM from a backup or replicate it again",
         excerpt(&vm.name),

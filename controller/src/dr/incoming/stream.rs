@@ -15,13 +15,13 @@ use prost::Message;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code, Status, Streaming};
 
 use super::receive::{Inbound, Receiving};
 use super::start;
 use crate::backup::mover::{Input, Job, Mover, Output};
 use crate::base::commit::{Leading, refusal, until};
 use crate::base::controller::Controller;
+use crate::base::error::{Error, ErrorKind};
 use crate::base::leadership::while_leading;
 use crate::base::rpc::BoxStream;
 use crate::dr::incoming::Incoming;
@@ -33,17 +33,17 @@ const LINGER: Duration = Duration::from_secs(10);
 /// How many replies may be queued for sending to the other site.
 const ANSWERS_MAX: usize = 8;
 
-type Frames = Streaming<v1::ReplicaFrame>;
+type Frames = crate::base::rpc::Incoming<v1::ReplicaFrame>;
 
 /// Serves `SiteLink.Replicate`.
 pub async fn replicate(
     controller: &Arc<Controller>,
     peer: ClusterId,
     mut input: Frames,
-) -> Result<BoxStream<v1::ReplicaFrame>, Status> {
+) -> Result<BoxStream<v1::ReplicaFrame>, Error> {
     let first = timeout(OPEN_WAIT_MAX, input.message()).await.unwrap_or(Ok(None))?;
     let Some(Kind::Open(open)) = first.and_then(|frame| frame.kind) else {
-        return Err(Status::invalid_argument("a replication stream begins with `open`"));
+        return Err(Error::invalid("a replication stream begins with `open`"));
     };
     let known = controller.state().dr.replications.get(&open.id).cloned();
     let mut replication = check_open(known.filter(|it| it.peer == peer), &open)?;
@@ -63,8 +63,8 @@ pub async fn replicate(
         displaced,
     ));
     let failure = futures::stream::once(task).filter_map(|ended| async move {
-        let result = ended.unwrap_or_else(|error| Err(Status::internal(error.to_string())));
-        result.err().map(Err::<v1::ReplicaFrame, Status>)
+        let result = ended.unwrap_or_else(|error| Err(Error::internal(error.to_string())));
+        result.err().map(Err::<v1::ReplicaFrame, Error>)
     });
     Ok(Box::pin(ReceiverStream::new(queue).map(Ok).chain(failure)))
 }
@@ -72,8 +72,8 @@ pub async fn replicate(
 pub(super) fn check_open(
     replication: Option<Replication>,
     open: &v1::StreamOpen,
-) -> Result<Replication, Status> {
-    let unknown = || Status::not_found(format!("there is no replication {}", excerpt(&open.id)));
+) -> Result<Replication, Error> {
+    let unknown = || Error::not_found(format!("there is no replication {}", excerpt(&open.id)));
     let replication = replication.ok_or_else(unknown)?;
     steps::check_stream::<Leading>(&replication, open.generation)?;
     Ok(replication)
@@ -84,7 +84,7 @@ async fn configure(
     controller: &Controller,
     replication: &mut Replication,
     v1::StreamOpen { id, generation, name, settings, .. }: v1::StreamOpen,
-) -> Result<(), Status> {
+) -> Result<(), Error> {
     check_name("replication", &name).map_err(refusal)?;
     let settings = outgoing::settings_of_peer(&controller.state(), settings.as_ref())?;
     if name != replication.name || settings != replication.settings || replication.is_paused {
@@ -104,19 +104,19 @@ async fn serve(
     input: (Frames, bool),
     answers: mpsc::Sender<v1::ReplicaFrame>,
     displaced: oneshot::Receiver<()>,
-) -> Result<(), Status> {
+) -> Result<(), Error> {
     let id = &replication.id;
     let outdated =
         until(&controller, |state| steps::is_outdated(state, &replication).then_some(()));
     let relayed = while_leading(&controller, relay(&controller, &replication, input, &answers));
     let result = tokio::select! {
         biased;
-        _ = outdated => Err(Status::aborted("the replica's role or VMs have changed")),
-        _ = displaced => Err(Status::aborted("a newer stream has replaced this one")),
+        _ = outdated => Err(Error::aborted("the replica's role or VMs have changed")),
+        _ = displaced => Err(Error::aborted("a newer stream has replaced this one")),
         () = answers.closed() => Ok(()),
         result = relayed => result,
     };
-    if let Some(status) = result.as_ref().err().filter(|it| it.code() != Code::Aborted) {
+    if let Some(status) = result.as_ref().err().filter(|it| it.kind() != ErrorKind::Aborted) {
         controller.part::<Problems>().note(id, status.message());
     }
     result
@@ -127,7 +127,7 @@ async fn relay(
     replication: &Replication,
     (input, is_direct): (Frames, bool),
     answers: &mpsc::Sender<v1::ReplicaFrame>,
-) -> Result<(), Status> {
+) -> Result<(), Error> {
     let files = replication.vms.values().flat_map(|vm| vm.files.values());
     let job = v1::ReceiveJob {
         replica: None,
@@ -151,9 +151,9 @@ async fn inward(
     receiving: &Receiving<'_>,
     mut input: Frames,
     receiver: mpsc::Sender<v1::MoverInput>,
-) -> Result<(), Status> {
+) -> Result<(), Error> {
     let mut inbound = Inbound::new(receiving);
-    let broken = |status: Status| Status::aborted(format!("the link failed: {}", status.message()));
+    let broken = |error: Error| Error::aborted(format!("the link failed: {}", error.message()));
     while let Some(frame) = input.message().await.map_err(broken)? {
         receiving.count(frame.encoded_len());
         // Ignore an unknown kind of message, which a later release may send.
@@ -170,7 +170,7 @@ async fn outward(
     receiving: &Receiving<'_>,
     mut receiver: Mover,
     answers: &mpsc::Sender<v1::ReplicaFrame>,
-) -> Result<(), Status> {
+) -> Result<(), Error> {
     loop {
         let kind = match receiver.next().await? {
             Output::Progress(last) if last.done => return Ok(()),

@@ -12,7 +12,6 @@ use bellwether_types::capability::{MACHINE_PC_1, NETWORKS, PC_HARDWARE};
 use bellwether_types::vm::{DiskSpec, NicSpec};
 use bellwether_types::{ClusterId, Mac, NodeId, VmId, VmRules};
 use prost::Message;
-use tonic::{Code, Status};
 use uuid::Uuid;
 
 use super::described::{Described, from_peer};
@@ -22,6 +21,7 @@ use super::receive::Memory;
 use super::rehearsal::{Rehearsal, Round};
 use super::{arrival, install, local_vm, points, quarantine, rehearsal, replica, stream};
 use crate::backup::record;
+use crate::base::error::{Error, ErrorKind};
 use crate::dr::plans::fixtures::{PEER, peer};
 
 const ID: &str = "00000000-0000-0000-0000-000000000009";
@@ -109,7 +109,7 @@ fn add_volume(state: &mut State, path: &str) {
     state.catalog.volumes.insert(path.into(), volume);
 }
 
-fn local(state: &State, vm: &Vm, plan: Option<&v1::RecoveryPlan>) -> Result<LocalVm, Status> {
+fn local(state: &State, vm: &Vm, plan: Option<&v1::RecoveryPlan>) -> Result<LocalVm, Error> {
     let sent = sent(vm);
     local_vm(state, &replication(), &sent, &Described::of(&sent).unwrap().placeholders(), plan)
 }
@@ -284,7 +284,7 @@ fn a_new_replica_gets_local_paths_on_the_mapped_storage() {
 
     add(&mut state, web("/here"));
     let refused = replica::first_files(&state, PEER, &request).unwrap_err();
-    assert_eq!(refused.code(), Code::AlreadyExists);
+    assert_eq!(refused.kind(), ErrorKind::AlreadyExists);
 }
 
 #[test]
@@ -469,7 +469,7 @@ fn a_mover_cannot_give_an_arriving_vm_other_files() {
 }
 
 /// The VMs that the failover readiness test builds from a replica of this VM.
-fn rehearsed(state: &State, theirs: &Vm) -> Result<Vec<rehearsal::Arriving>, Status> {
+fn rehearsed(state: &State, theirs: &Vm) -> Result<Vec<rehearsal::Arriving>, Error> {
     let (placed, mut vm) =
         (place(state, theirs, &ReplicaVm::default(), &Origins::new()), sent(theirs));
     Layout { state, id: ID, peer: PEER }.direct(theirs.id, &mut vm, &placed);
@@ -569,16 +569,16 @@ fn a_replica_records_its_networks_from_cluster_version_3_on() {
 fn only_a_seeded_replica_of_the_same_generation_takes_a_stream() {
     let code = |replication, generation| {
         let open = v1::StreamOpen { generation, ..Default::default() };
-        stream::check_open(replication, &open).err().map(|status| status.code())
+        stream::check_open(replication, &open).err().map(|status| status.kind())
     };
     assert_eq!(code(Some(replication()), 3), None);
-    assert_eq!(code(None, 3), Some(Code::NotFound));
-    assert_eq!(code(Some(replication()), 1), Some(Code::FailedPrecondition));
-    assert_eq!(code(Some(replication()), 5), Some(Code::Aborted));
+    assert_eq!(code(None, 3), Some(ErrorKind::NotFound));
+    assert_eq!(code(Some(replication()), 1), Some(ErrorKind::Refused));
+    assert_eq!(code(Some(replication()), 5), Some(ErrorKind::Aborted));
     let seeding = Replication { seed_repository: "r".into(), ..replication() };
-    assert_eq!(code(Some(seeding), 3), Some(Code::Aborted));
+    assert_eq!(code(Some(seeding), 3), Some(ErrorKind::Aborted));
     let owner = Replication { role: Role::Owner, ..replication() };
-    assert_eq!(code(Some(owner), 3), Some(Code::FailedPrecondition));
+    assert_eq!(code(Some(owner), 3), Some(ErrorKind::Refused));
 }
 
 #[test]

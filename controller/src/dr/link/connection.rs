@@ -4,7 +4,7 @@
 //! connection would wait behind the data. So both sites use the `Sync` calls on the other connection to detect a broken
 //! link, and then close both connections.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bellwether_pki::{CaPin, ChannelTimes, ConnectInfo, connect_site, join_client_config};
@@ -13,15 +13,17 @@ use bellwether_proto::v1::site_link_client::SiteLinkClient;
 use bellwether_types::ClusterId;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
+use parking_lot::Mutex;
 use rustls::ClientConfig;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
+use tonic::Response;
 use tonic::transport::Channel;
-use tonic::{Code, Response, Status};
 
-use super::{excerpt, lock, pairing, site_with_key};
+use super::{excerpt, pairing, site_with_key};
 use crate::base::commit::until;
 use crate::base::controller::Controller;
+use crate::base::error::{Error, ErrorKind};
 use crate::dr::link::Links;
 
 /// The size limit of a message between sites: a replication frame of 16 MiB, plus its envelope.
@@ -70,7 +72,7 @@ impl Connection {
 pub(super) struct Peer {
     known: Mutex<Known>,
     /// A lock that is held during a search for the other site's leader. It stores when and why the last search failed.
-    search: tokio::sync::Mutex<Option<(Instant, Status)>>,
+    search: tokio::sync::Mutex<Option<(Instant, Error)>>,
 }
 
 #[derive(Default)]
@@ -87,7 +89,7 @@ struct Known {
 
 impl Peer {
     pub(super) fn forget_contact(&self) {
-        let mut known = lock(&self.known);
+        let mut known = self.known.lock();
         (known.contact, known.is_suspect) = (Contact::default(), true);
     }
 
@@ -96,26 +98,26 @@ impl Peer {
     /// and bulk data), and each connects only at its first use, so an unused channel could still fail its TLS
     /// handshake.
     fn trusted_leader(&self, pin: Option<CaPin>) -> Option<Arc<Connection>> {
-        let known = lock(&self.known);
+        let known = self.known.lock();
         known.leader.clone().filter(|leader| !known.is_suspect && Some(leader.pin) == pin)
     }
 }
 
 fn peer(controller: &Controller, site: ClusterId) -> Arc<Peer> {
-    Arc::clone(lock(&controller.part::<Links>().peers).entry(site).or_default())
+    Arc::clone(controller.part::<Links>().peers.lock().entry(site).or_default())
 }
 
 /// A client of the site's leader, for short calls.
-pub async fn client(controller: &Arc<Controller>, site: ClusterId) -> Result<Client, Status> {
+pub async fn client(controller: &Arc<Controller>, site: ClusterId) -> Result<Client, Error> {
     Ok(leader(controller, site).await?.calls.clone())
 }
 
 /// A client of the site's leader, for `Replicate`.
-pub async fn bulk(controller: &Arc<Controller>, site: ClusterId) -> Result<Client, Status> {
+pub async fn bulk(controller: &Arc<Controller>, site: ClusterId) -> Result<Client, Error> {
     Ok(leader(controller, site).await?.bulk.clone())
 }
 
-async fn leader(controller: &Controller, site: ClusterId) -> Result<Arc<Connection>, Status> {
+async fn leader(controller: &Controller, site: ClusterId) -> Result<Arc<Connection>, Error> {
     let (peer, asked_at) = (peer(controller, site), Instant::now());
     let pin = || controller.state().dr.sites.get(&site)?.ca_pin.parse::<CaPin>().ok();
     if let Some(leader) = peer.trusted_leader(pin()) {
@@ -128,11 +130,11 @@ async fn leader(controller: &Controller, site: ClusterId) -> Result<Arc<Connecti
     if let Some((_, status)) = last_failure.as_ref().filter(|(at, _)| *at > asked_at) {
         return Err(status.clone());
     }
-    let last = lock(&peer.known).leader.clone();
+    let last = peer.known.lock().leader.clone();
     let found = search(controller, site, last).await;
     let found = found.map_err(|status| named(&controller.state().site_name(site), &status));
     *last_failure = found.as_ref().err().map(|status| (Instant::now(), status.clone()));
-    let mut known = lock(&peer.known);
+    let mut known = peer.known.lock();
     (known.leader, known.is_suspect) = (found.as_ref().ok().cloned(), false);
     found
 }
@@ -143,10 +145,9 @@ async fn search(
     controller: &Controller,
     site: ClusterId,
     last: Option<Arc<Connection>>,
-) -> Result<Arc<Connection>, Status> {
+) -> Result<Arc<Connection>, Error> {
     let site = controller.state().dr.sites.get(&site).cloned();
-    let site =
-        site.ok_or_else(|| Status::failed_precondition("it is not paired with this site"))?;
+    let site = site.ok_or_else(|| Error::refused("it is not paired with this site"))?;
     let pin: CaPin = site.ca_pin.parse().map_err(internal)?;
     let tls = tls(controller, pin)?;
     let mut probes = Vec::new();
@@ -155,26 +156,27 @@ async fn search(
         let connection = last.unwrap_or_else(|| Arc::new(Connection::new(address, pin, &tls)));
         let probe = async move {
             let mut client = connection.calls.clone();
-            client.witness(v1::WitnessRequest::default()).await.map(|_| connection)
+            client.witness(v1::WitnessRequest::default()).await?;
+            Ok(connection)
         };
         probes.push((address.clone(), probe));
     }
     first_answer(probes).await
 }
 
-pub(super) fn tls(controller: &Controller, pin: CaPin) -> Result<Arc<ClientConfig>, Status> {
+pub(super) fn tls(controller: &Controller, pin: CaPin) -> Result<Arc<ClientConfig>, Error> {
     join_client_config(pin, &pairing::key(controller)?).map_err(internal)
 }
 
-pub(super) fn internal(error: impl std::fmt::Display) -> Status {
-    Status::internal(error.to_string())
+pub(super) fn internal(error: impl std::fmt::Display) -> Error {
+    Error::internal(error.to_string())
 }
 
 /// Calls all addresses concurrently, and returns the first success. If all calls fail, it returns a refusal if there is
 /// one, because that says more than a connection error.
 pub(super) async fn first_answer<T>(
-    calls: Vec<(String, impl Future<Output = Result<T, Status>>)>,
-) -> Result<T, Status> {
+    calls: Vec<(String, impl Future<Output = Result<T, Error>>)>,
+) -> Result<T, Error> {
     let mut pending = FuturesUnordered::new();
     for (address, call) in calls {
         pending.push(async move { (address, timeout(CALL_TIMEOUT, call).await) });
@@ -192,83 +194,83 @@ pub(super) async fn first_answer<T>(
     problems.sort();
     Err(refusal.unwrap_or_else(|| {
         let problems = problems.join("; ");
-        Status::aborted(format!("no leader answers ({problems}); check the site and the link"))
+        Error::aborted(format!("no leader answers ({problems}); check the site and the link"))
     }))
 }
 
-fn no_answer() -> Status {
-    Status::deadline_exceeded(format!("no answer within {} s", CALL_TIMEOUT.as_secs()))
+fn no_answer() -> Error {
+    Error::timed_out(format!("no answer within {} s", CALL_TIMEOUT.as_secs()))
 }
 
 /// Whether the connection has failed, or leads to a controller that is not the leader.
-pub fn is_broken(status: &Status) -> bool {
-    use Code::{Cancelled, DeadlineExceeded, Unavailable, Unknown};
-    matches!(status.code(), Unavailable | Unknown | Cancelled | DeadlineExceeded)
-        || std::error::Error::source(status).is_some()
+pub fn is_broken(error: &Error) -> bool {
+    use ErrorKind::{Cancelled, TimedOut, Unavailable, Unknown};
+    matches!(error.kind(), Unavailable | Unknown | Cancelled | TimedOut)
+        || error.is_connection_failure()
 }
 
-fn cause(status: &Status) -> String {
-    excerpt(&bellwether_member::reason_of(status))
+fn cause(error: &Error) -> String {
+    excerpt(&error.reason())
 }
 
 /// Adds the site's name to an error, and replaces any status code that a client would mistake for a failure of this
 /// cluster.
-pub(super) fn named(site: &str, status: &Status) -> Status {
-    let code = match status.code() {
-        _ if is_broken(status) => Code::Aborted,
-        Code::Unauthenticated | Code::PermissionDenied => Code::FailedPrecondition,
+pub(super) fn named(site: &str, error: &Error) -> Error {
+    let code = match error.kind() {
+        _ if is_broken(error) => ErrorKind::Aborted,
+        ErrorKind::Unauthenticated | ErrorKind::Denied => ErrorKind::Refused,
         code => code,
     };
     let cause = match code {
-        Code::Unimplemented => "its controllers are too old; upgrade them".to_owned(),
-        _ => cause(status),
+        ErrorKind::Unsupported => "its controllers are too old; upgrade them".to_owned(),
+        _ => cause(error),
     };
-    Status::new(code, format!("site {site}: {cause}"))
+    Error::new(code, format!("site {site}: {cause}"))
 }
 
 /// Records a failed call, and returns the error to pass on. The error is ABORTED if the call's outcome is unknown.
-pub fn failed(controller: &Arc<Controller>, site: ClusterId, status: &Status) -> Status {
-    if is_broken(status) || status.code() == Code::Unauthenticated {
-        lock(&peer(controller, site).known).is_suspect = true;
+pub fn failed(controller: &Arc<Controller>, site: ClusterId, error: &Error) -> Error {
+    if is_broken(error) || error.kind() == ErrorKind::Unauthenticated {
+        peer(controller, site).known.lock().is_suspect = true;
     }
-    named(&controller.state().site_name(site), status)
+    named(&controller.state().site_name(site), error)
 }
 
 /// Awaits a short call. Without an answer in time, the link counts as cut and all calls to the site fail.
 pub(super) async fn answer<T>(
     controller: &Arc<Controller>,
     site: ClusterId,
-    call: impl Future<Output = Result<Response<T>, Status>>,
-) -> Result<T, Status> {
+    call: impl Future<Output = Result<Response<T>, tonic::Status>>,
+) -> Result<T, Error> {
     let peer = peer(controller, site);
-    let used = lock(&peer.known).leader.as_ref().map(Arc::downgrade);
+    let used = peer.known.lock().leader.as_ref().map(Arc::downgrade);
     let result = timeout(CALL_TIMEOUT, call).await.unwrap_or_else(|_| {
         let is_used = |leader: &mut Arc<Connection>| {
             used.as_ref().is_some_and(|used| used.ptr_eq(&Arc::downgrade(leader)))
         };
-        lock(&peer.known).leader.take_if(is_used);
-        Err(no_answer())
+        peer.known.lock().leader.take_if(is_used);
+        Err(no_answer().into())
     });
-    result.map(Response::into_inner).map_err(|status| failed(controller, site, &status))
+    result.map(Response::into_inner).map_err(|status| failed(controller, site, &status.into()))
 }
 
 pub fn contact(controller: &Arc<Controller>, site: ClusterId) -> Contact {
-    lock(&peer(controller, site).known).contact.clone()
+    peer(controller, site).known.lock().contact.clone()
 }
 
 /// The cluster version that a site last reported, or 0 if it has reported none.
 pub fn cluster_version(controller: &Controller, site: ClusterId) -> u32 {
-    lock(&peer(controller, site).known).cluster_version
+    peer(controller, site).known.lock().cluster_version
 }
 
 pub(super) fn note_cluster_version(controller: &Controller, site: ClusterId, version: u32) {
-    lock(&peer(controller, site).known).cluster_version = version;
+    peer(controller, site).known.lock().cluster_version = version;
 }
 
 /// Records the round trip of an exchange, in microseconds, or why it has failed.
-pub(super) fn note_contact(controller: &Controller, site: ClusterId, result: Result<u64, &Status>) {
+pub(super) fn note_contact(controller: &Controller, site: ClusterId, result: Result<u64, &Error>) {
     let (peer, last_seen_ms) = (peer(controller, site), controller.clock.now_ms());
-    let mut known = lock(&peer.known);
+    let mut known = peer.known.lock();
     let contact = &mut known.contact;
     match result {
         Ok(round_trip_us) => {
@@ -278,18 +280,18 @@ pub(super) fn note_contact(controller: &Controller, site: ClusterId, result: Res
             *contact =
                 Contact { reachable: true, problem: String::new(), last_seen_ms, round_trip_us };
         }
-        Err(status) => {
+        Err(error) => {
             if contact.problem.is_empty() {
-                tracing::warn!(%site, problem = status.message(), "the site is unreachable");
+                tracing::warn!(%site, problem = error.message(), "the site is unreachable");
             }
-            (contact.reachable, contact.problem) = (false, status.message().to_owned());
+            (contact.reachable, contact.problem) = (false, error.message().to_owned());
         }
     }
 }
 
 /// Records that the other site has called, so that its connections are not closed as silent.
 pub fn note_call(controller: &Controller, site: ClusterId) {
-    lock(&peer(controller, site).known).called_at = Some(Instant::now());
+    peer(controller, site).known.lock().called_at = Some(Instant::now());
 }
 
 /// For a connection from a paired site, returns a future that ends when the site is removed or falls silent.
@@ -300,7 +302,7 @@ pub fn admit(controller: &Arc<Controller>, info: &ConnectInfo) -> Option<BoxFutu
         let silent = async {
             while last_seen_at.elapsed() < SILENCE_MAX {
                 sleep_until(last_seen_at + SILENCE_MAX).await;
-                let called_at = lock(&peer(&controller, site).known).called_at;
+                let called_at = peer(&controller, site).known.lock().called_at;
                 last_seen_at = called_at.map_or(last_seen_at, |at| at.max(last_seen_at));
             }
         };
@@ -323,21 +325,24 @@ mod tests {
 
     #[test]
     fn a_remote_error_names_the_site_and_unavailable_becomes_aborted() {
-        let status = named("west", &Status::unavailable("not\nthe leader"));
-        assert_eq!((status.code(), status.message()), (Code::Aborted, "site west: not the leader"));
-        assert_eq!(named("west", &Status::not_found("gone")).code(), Code::NotFound);
+        let status = named("west", &Error::unavailable("not\nthe leader"));
+        assert_eq!(
+            (status.kind(), status.message()),
+            (ErrorKind::Aborted, "site west: not the leader")
+        );
+        assert_eq!(named("west", &Error::not_found("gone")).kind(), ErrorKind::NotFound);
     }
 
     #[tokio::test]
     async fn a_silent_address_does_not_hide_the_leader() {
-        let calls = [pending().boxed(), ready(Ok::<u8, Status>(7)).boxed()];
+        let calls = [pending().boxed(), ready(Ok::<u8, Error>(7)).boxed()];
         let calls = calls.into_iter().map(|call| (String::new(), call)).collect();
         assert_eq!(first_answer(calls).now_or_never().unwrap().unwrap(), 7);
     }
 
     #[tokio::test]
     async fn a_refusal_is_preferred_to_the_answer_of_a_follower() {
-        let answers = [Status::permission_denied("expired"), Status::unavailable("not the leader")];
+        let answers = [Error::denied("expired"), Error::unavailable("not the leader")];
         let calls = answers.map(|status| (String::new(), ready(Err::<(), _>(status))));
         assert_eq!(first_answer(calls.into()).await.unwrap_err().message(), "expired");
     }

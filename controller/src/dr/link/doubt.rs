@@ -12,9 +12,10 @@ use bellwether_proto::v1;
 use bellwether_proto::v1::presence_client::PresenceClient;
 use futures::future::join_all;
 use tokio::time::timeout;
-use tonic::{Request, Response, Status};
+use tonic::Status;
+use tonic::{Request, Response};
 
-use super::{every_second, lock};
+use super::every_second;
 use crate::base::clock::boot_ms;
 use crate::base::commit::Leading;
 use crate::base::controller::Controller;
@@ -70,7 +71,7 @@ impl v1::presence_server::Presence for PresenceService {
         &self,
         _: Request<v1::PresenceRequest>,
     ) -> Result<Response<v1::PresenceReply>, Status> {
-        let up_at = lock(&self.0.part::<Links>().presence).up_at;
+        let up_at = self.0.part::<Links>().presence.lock().up_at;
         let age_ms = up_at.map(|at| boot_ms().saturating_sub(at));
         Ok(Response::new(v1::PresenceReply { age_ms }))
     }
@@ -78,12 +79,12 @@ impl v1::presence_server::Presence for PresenceService {
 
 /// Records that this controller, as a follower, has received log entries or a heartbeat from the leader.
 pub fn note_heartbeat(controller: &Controller) {
-    lock(&controller.part::<Links>().presence).last_seen_at = Some(boot_ms());
+    controller.part::<Links>().presence.lock().last_seen_at = Some(boot_ms());
 }
 
 /// Whether this process has recently led, or had a heartbeat from another leader.
 pub fn has_working_leader(controller: &Controller) -> bool {
-    is_recent(lock(&controller.part::<Links>().presence).last_seen_at, boot_ms())
+    is_recent(controller.part::<Links>().presence.lock().last_seen_at, boot_ms())
 }
 
 /// Keeps the [`Presence`] current. It runs as long as the process.
@@ -94,7 +95,7 @@ pub async fn watch_quorum(controller: Arc<Controller>) -> anyhow::Result<()> {
         let (began, status) = (boot_ms(), controller.raft.status());
         if status.is_leader() {
             if controller.raft.confirm_leadership().await.is_ok() {
-                lock(&controller.part::<Links>().presence).note_quorum(began);
+                controller.part::<Links>().presence.lock().note_quorum(began);
             }
         } else if !controller.state().dr.sites.is_empty() {
             let others = status.voters.iter().filter(|(id, _)| **id != status.node_id);
@@ -112,7 +113,7 @@ async fn ask(controller: &Controller, channel: tonic::transport::Channel) {
     if let Ok(Ok(reply)) = timeout(ASK_TIMEOUT, client.get_presence(v1::PresenceRequest {})).await
         && let Some(age_ms) = reply.get_ref().age_ms
     {
-        lock(&controller.part::<Links>().presence).note_reply(asked_at, age_ms);
+        controller.part::<Links>().presence.lock().note_reply(asked_at, age_ms);
     }
 }
 
@@ -120,7 +121,7 @@ async fn ask(controller: &Controller, channel: tonic::transport::Channel) {
 /// that has to be retried before the leader may plan.
 pub async fn doubt_if_down(controller: &Arc<Controller>) -> bool {
     let (presence, now) = (&controller.part::<Links>().presence, boot_ms());
-    if is_recent(lock(presence).up_at, now) {
+    if is_recent(presence.lock().up_at, now) {
         return true;
     }
     // Confirm the leadership first, because a partitioned leader does not step down. Its stale state may lack a
@@ -131,7 +132,7 @@ pub async fn doubt_if_down(controller: &Arc<Controller>) -> bool {
     if !steps::doubt(&Leading::of(controller)).await {
         return false;
     }
-    lock(presence).note_up(now);
+    presence.lock().note_up(now);
     true
 }
 

@@ -7,12 +7,12 @@ use bellwether_core::dr::{Automatic, DrChange, Replication, Role};
 use bellwether_core::fencing::watchdog;
 use bellwether_proto::v1;
 use bellwether_types::{Arbiter, ClusterId, Epoch, VmId};
-use tonic::{Code, Status};
 
 use super::connection::{answer, client};
 use super::every_second;
 use crate::base::commit::{Leading, refusal};
 use crate::base::controller::Controller;
+use crate::base::error::{Error, ErrorKind};
 use crate::dr::link::Links;
 use crate::dr::{change, find};
 use crate::storage::safeguards;
@@ -31,7 +31,7 @@ pub async fn ask_witness(
     controller: &Arc<Controller>,
     witness: ClusterId,
     claims: Vec<Claim>,
-) -> Result<Vec<Answer>, Status> {
+) -> Result<Vec<Answer>, Error> {
     let wire = |Claim { id, generation, peer, is_takeover }| v1::WitnessClaim {
         of: Some(v1::Generation { id, generation }),
         peer: peer.to_string(),
@@ -41,7 +41,7 @@ pub async fn ask_witness(
     let request = v1::WitnessRequest { claims: claims.into_iter().map(wire).collect() };
     let reply = answer(controller, witness, client.witness(request)).await?;
     if reply.answers.len() != count {
-        return Err(Status::internal("the witness has not answered every claim"));
+        return Err(Error::internal("the witness has not answered every claim"));
     }
     let read = |v1::WitnessAnswer { generation, lease_ms }| Answer { generation, lease_ms };
     Ok(reply.answers.into_iter().map(read).collect())
@@ -58,14 +58,14 @@ pub(super) async fn renew_leases(controller: Arc<Controller>, term: u64, witness
 
 /// The time after its last lease renewal by which a VM with the `lease` arbiter has certainly stopped. It is the
 /// longest such time of any node.
-fn fence_ms(controller: &Controller) -> Result<u64, Status> {
+fn fence_ms(controller: &Controller) -> Result<u64, Error> {
     let (state, observed) = (controller.state(), controller.observed());
     let mut longest_ms = controller.timing.lease_ms;
     for node in state.compute_nodes() {
         let proofs = watchdog::yields(&observed, node, &controller.timing);
         for proof in proofs.iter().filter(|proof| proof.proof == "watchdog") {
             longest_ms = longest_ms.max(proof.after_ms.ok_or_else(|| {
-                Status::failed_precondition(format!(
+                Error::refused(format!(
                     "automatic failover needs a watchdog on every node, and {} has none: {}",
                     node.name, proof.text
                 ))
@@ -84,11 +84,11 @@ pub async fn set_witness(
     controller: &Arc<Controller>,
     replication: &Replication,
     site_name: &str,
-) -> Result<(), Status> {
+) -> Result<(), Error> {
     let _turn = controller.part::<Links>().mode_turn.lock().await;
     let own = find(controller, &replication.id)?;
     if own.role != Role::Owner || !own.is_announced {
-        return Err(Status::failed_precondition(format!(
+        return Err(Error::refused(format!(
             "the witness of {} can be changed only at its owner, while it is replicating",
             own.name
         )));
@@ -102,7 +102,7 @@ pub async fn set_witness(
     let automatic = Some(Automatic { witness, fence_ms: fence_ms(controller)? });
     let answers = ask_witness(controller, witness, vec![Claim::of(&own, 0)]).await?;
     if answers.iter().any(|answer| answer.generation > own.generation) {
-        return Err(Status::failed_precondition(format!(
+        return Err(Error::refused(format!(
             "{site_name} has already voted for a failover of {}; switch it over, or choose another witness",
             own.name
         )));
@@ -111,7 +111,7 @@ pub async fn set_witness(
     if !steps::has_lease(&Leading::of(controller), controller.raft.status().term, &own) {
         let peer = controller.state().site_name(own.peer);
         let text = format!("site {peer} has not answered recently; check the link, and retry");
-        return Err(Status::failed_precondition(text));
+        return Err(Error::refused(text));
     }
     commit_mode(controller, &own, automatic).await?;
     let notified = match safeguards::record_witnesses(controller).await {
@@ -127,35 +127,35 @@ pub async fn set_witness(
                 Err(status) => status,
             }
         }
-        Err(status) if status.code() == Code::FailedPrecondition && own.automatic.is_none() => {
+        Err(status) if status.kind() == ErrorKind::Refused && own.automatic.is_none() => {
             commit_mode(controller, &own, None).await?;
             return Err(status);
         }
         Err(status) => status,
     };
     let text = format!("{}; failover may still be manual, so repeat the command", status.message());
-    Err(Status::new(status.code(), text))
+    Err(Error::new(status.kind(), text))
 }
 
 fn check_vms_and_witness(
     controller: &Controller,
     own: &Replication,
     witness: ClusterId,
-) -> Result<(), Status> {
+) -> Result<(), Error> {
     if witness == own.peer {
-        return Err(Status::invalid_argument(
+        return Err(Error::invalid(
             "the witness must be a third site, not the one that has the replica",
         ));
     }
     if own.automatic.is_some_and(|mode| mode.witness != witness) {
         let text = format!("{} has another witness; make its failover manual first", own.name);
-        return Err(Status::failed_precondition(text));
+        return Err(Error::refused(text));
     }
     let state = controller.state();
     let mut vms = own.vms.keys().filter_map(|id| state.vms.get(id));
     match vms.find(|vm| vm.arbiter() != Arbiter::Lease) {
         None => Ok(()),
-        Some(vm) => Err(Status::failed_precondition(format!(
+        Some(vm) => Err(Error::refused(format!(
             "automatic failover needs the lease arbiter, or {0} would keep running in a site that is \
              cut off; run `bell vm set {0} --arbiter lease`",
             vm.spec.name
@@ -167,7 +167,7 @@ async fn commit_mode(
     controller: &Controller,
     own: &Replication,
     automatic: Option<Automatic>,
-) -> Result<(), Status> {
+) -> Result<(), Error> {
     let (id, generation) = (own.id.clone(), own.generation);
     change(controller, DrChange::SetAutomatic { id, generation, automatic }).await.map(drop)
 }
@@ -176,7 +176,7 @@ async fn notify_peer(
     controller: &Arc<Controller>,
     own: &Replication,
     automatic: Option<Automatic>,
-) -> Result<(), Status> {
+) -> Result<(), Error> {
     let request = v1::SetAutomaticRequest {
         of: Some(v1::Generation { id: own.id.clone(), generation: own.generation }),
         witness: automatic.map(|mode| mode.witness.to_string()).unwrap_or_default(),
@@ -191,9 +191,9 @@ pub async fn accept_witness(
     controller: &Controller,
     own: &Replication,
     request: &v1::SetAutomaticRequest,
-) -> Result<(), Status> {
+) -> Result<(), Error> {
     if own.owns() {
-        return Err(Status::failed_precondition(format!("it owns {} itself", own.name)));
+        return Err(Error::refused(format!("it owns {} itself", own.name)));
     }
     let automatic = match request.witness.as_str() {
         "" => None,
@@ -211,14 +211,15 @@ fn checked_mode(
     own: &Replication,
     witness: &str,
     given_ms: u64,
-) -> Result<Automatic, Status> {
+) -> Result<Automatic, Error> {
     let is_third = |id: &ClusterId| *id != own.peer && controller.state().dr.sites.contains_key(id);
-    let witness = witness.parse().ok().filter(is_third).ok_or_else(|| {
-        Status::failed_precondition("it is not paired with the witness; pair the two first")
-    })?;
+    let witness =
+        witness.parse().ok().filter(is_third).ok_or_else(|| {
+            Error::refused("it is not paired with the witness; pair the two first")
+        })?;
     let needed_ms = fence_ms(controller)?;
     if !(needed_ms..=FENCE_MS_MAX).contains(&given_ms) {
-        return Err(Status::failed_precondition(format!(
+        return Err(Error::refused(format!(
             "it fences a node in {needed_ms} ms, and the owner in {given_ms} ms; set the same \
              `wait_ms` under [watchdog] in controller.toml at both sites"
         )));

@@ -20,12 +20,13 @@ mod sync;
 mod witness;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bellwether_core::State;
 use bellwether_core::dr::Site;
 use bellwether_types::ClusterId;
+use parking_lot::Mutex;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Interval, MissedTickBehavior};
 
@@ -54,10 +55,6 @@ pub struct Links {
     mode_turn: tokio::sync::Mutex<()>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// The paired site that calls with this key.
 pub fn site_with_key<'a>(state: &'a State, public_key: &[u8]) -> Option<&'a Site> {
     state.dr.sites.values().find(|site| site.public_key == public_key)
@@ -83,7 +80,7 @@ pub async fn supervise_links(controller: Arc<Controller>) {
             break confirmed.term;
         }
     };
-    lock(&controller.part::<Links>().peers).values().for_each(|peer| peer.forget_contact());
+    controller.part::<Links>().peers.lock().values().for_each(|peer| peer.forget_contact());
     let mut tasks = JoinSet::new();
     tasks.spawn(standby::watch_owners(Arc::clone(&controller), term));
     let mut followed = BTreeMap::<ClusterId, [AbortHandle; 2]>::new();
@@ -91,7 +88,7 @@ pub async fn supervise_links(controller: Arc<Controller>) {
     loop {
         {
             let state = controller.state();
-            lock(&controller.part::<Links>().peers).retain(|id, _| state.dr.sites.contains_key(id));
+            controller.part::<Links>().peers.lock().retain(|id, _| state.dr.sites.contains_key(id));
             followed.retain(|id, handles| {
                 let is_paired = state.dr.sites.contains_key(id);
                 if !is_paired {

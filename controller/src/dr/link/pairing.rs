@@ -18,11 +18,11 @@ use bellwether_member::check_name;
 use bellwether_pki::{CaPin, JoinSecret, KeyAndCsr, SiteToken, check_site_addresses};
 use bellwether_proto::v1;
 use bellwether_types::ClusterId;
-use tonic::Status;
 
 use super::connection::{Connection, first_answer, internal, named, tls};
 use super::site_with_key;
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 use crate::dr::change;
 
 const VALID_S_DEFAULT: u64 = 3_600;
@@ -31,13 +31,13 @@ const PUBLIC_KEY_LEN_MAX: usize = 1_024;
 /// The name in the certificate of the site key. Nothing reads it.
 const KEY_NAME: &str = "site";
 
-pub(super) fn key(controller: &Controller) -> Result<KeyAndCsr, Status> {
+pub(super) fn key(controller: &Controller) -> Result<KeyAndCsr, Error> {
     let state = controller.state();
     let key = state.dr.key.as_ref().ok_or_else(|| internal("this cluster has no site key"))?;
     KeyAndCsr::from_key_pem(&key.0, KEY_NAME).map_err(internal)
 }
 
-async fn ensure_key(controller: &Controller) -> Result<(), Status> {
+async fn ensure_key(controller: &Controller) -> Result<(), Error> {
     if controller.state().dr.key.is_some() {
         return Ok(());
     }
@@ -55,12 +55,12 @@ pub(super) fn own_addresses(state: &State) -> Vec<String> {
 
 /// This cluster's identity for pairing. It lists the `chosen` addresses if there are any, and otherwise the
 /// controllers' own.
-fn identity(controller: &Controller, chosen: &[String]) -> Result<v1::SiteIdentity, Status> {
+fn identity(controller: &Controller, chosen: &[String]) -> Result<v1::SiteIdentity, Error> {
     let addresses = match chosen {
         [] => own_addresses(&controller.state()),
         chosen => chosen.to_vec(),
     };
-    check_site_addresses(&addresses).map_err(Status::invalid_argument)?;
+    check_site_addresses(&addresses).map_err(Error::invalid)?;
     Ok(v1::SiteIdentity {
         cluster_id: controller.member.cluster_id.to_string(),
         name: controller.member.cluster_name.clone(),
@@ -72,11 +72,11 @@ fn identity(controller: &Controller, chosen: &[String]) -> Result<v1::SiteIdenti
 }
 
 /// Validates the identity that a site presents. If `name` is empty, the site's own name is used.
-fn read_site(identity: v1::SiteIdentity, name: &str, quota_bytes: u64) -> Result<Site, Status> {
-    let malformed = || Status::invalid_argument("the identity of the site is malformed");
+fn read_site(identity: v1::SiteIdentity, name: &str, quota_bytes: u64) -> Result<Site, Error> {
+    let malformed = || Error::invalid("the identity of the site is malformed");
     let name = if name.is_empty() { identity.name } else { name.to_owned() };
-    check_name(&name).map_err(Status::invalid_argument)?;
-    check_site_addresses(&identity.addresses).map_err(Status::invalid_argument)?;
+    check_name(&name).map_err(Error::invalid)?;
+    check_site_addresses(&identity.addresses).map_err(Error::invalid)?;
     if !(1..=PUBLIC_KEY_LEN_MAX).contains(&identity.public_key.len()) {
         return Err(malformed());
     }
@@ -101,7 +101,7 @@ fn is_name_taken(state: &State, name: &str, site: ClusterId) -> bool {
 
 /// Refuses a new site that would replace an already paired one. A pairing token must not let its holder impersonate a
 /// paired site.
-fn check_is_no_impostor(state: &State, site: &Site) -> Result<(), Status> {
+fn check_is_no_impostor(state: &State, site: &Site) -> Result<(), Error> {
     let similar = [state.dr.sites.get(&site.id), site_with_key(state, &site.public_key)];
     let is_same = |known: &Site| {
         known.id == site.id && known.public_key == site.public_key && known.ca_pin == site.ca_pin
@@ -109,7 +109,7 @@ fn check_is_no_impostor(state: &State, site: &Site) -> Result<(), Status> {
     if similar.into_iter().flatten().all(is_same) {
         Ok(())
     } else {
-        Err(Status::already_exists(
+        Err(Error::already_exists(
             "a site with this cluster ID or key is already paired under another identity; remove \
              it with `bell site remove` first",
         ))
@@ -119,14 +119,14 @@ fn check_is_no_impostor(state: &State, site: &Site) -> Result<(), Status> {
 pub async fn invite(
     controller: &Controller,
     request: v1::InviteSiteRequest,
-) -> Result<v1::SiteInvitation, Status> {
+) -> Result<v1::SiteInvitation, Error> {
     let v1::InviteSiteRequest { name, valid_s, addresses, quota_bytes, only_mapped_networks } =
         request;
     if valid_s > VALID_S_MAX {
-        return Err(Status::invalid_argument("a site token can be valid for at most 7 days"));
+        return Err(Error::invalid("a site token can be valid for at most 7 days"));
     }
     if !name.is_empty() {
-        check_name(&name).map_err(Status::invalid_argument)?;
+        check_name(&name).map_err(Error::invalid)?;
     }
     ensure_key(controller).await?;
     let token = SiteToken {
@@ -154,18 +154,18 @@ pub async fn invite(
 pub async fn pair(
     controller: &Controller,
     request: v1::PairSiteRequest,
-) -> Result<ClusterId, Status> {
+) -> Result<ClusterId, Error> {
     let (name, token) = (&request.name, request.token.parse::<SiteToken>());
-    let token = token.map_err(|error| Status::invalid_argument(error.to_string()))?;
-    check_name(name).map_err(Status::invalid_argument)?;
+    let token = token.map_err(|error| Error::invalid(error.to_string()))?;
+    check_name(name).map_err(Error::invalid)?;
     if token.cluster == controller.member.cluster_id {
-        return Err(Status::invalid_argument(
+        return Err(Error::invalid(
             "this token was made by this cluster; run `bell site pair` at the other site",
         ));
     }
     if is_name_taken(&controller.state(), name, token.cluster) {
         let text = format!("another site is already named {name}; choose a different name");
-        return Err(Status::already_exists(text));
+        return Err(Error::already_exists(text));
     }
     ensure_key(controller).await?;
     let own = Some(identity(controller, &request.addresses)?);
@@ -181,7 +181,7 @@ pub async fn pair(
     site.only_mapped_networks = request.only_mapped_networks;
     if site.id != token.cluster || site.ca_pin != token.ca_pin.to_string() {
         let text = format!("site {name} is not the cluster that made the token; get a new token");
-        return Err(Status::failed_precondition(text));
+        return Err(Error::refused(text));
     }
     check_is_no_impostor(&controller.state(), &site)?;
     change(controller, DrChange::Pair { site, invitation: None }).await?;
@@ -191,7 +191,7 @@ pub async fn pair(
 async fn call_pair(
     mut connection: Connection,
     message: v1::PairRequest,
-) -> Result<v1::PairReply, Status> {
+) -> Result<v1::PairReply, Error> {
     let reply = connection.calls.pair(message).await?;
     Ok(reply.into_inner())
 }
@@ -202,7 +202,7 @@ pub async fn redeem(
     controller: &Controller,
     public_key: &[u8],
     request: v1::PairRequest,
-) -> Result<v1::PairReply, Status> {
+) -> Result<v1::PairReply, Error> {
     let hash = JoinSecret::from_wire(&request.secret).map_err(|_| unusable("is damaged"))?.hash();
     let (hash, now) = (*hash.as_bytes(), controller.clock.now_ms());
     let invitation = valid_invitation(&controller.state(), &hash, public_key, now)?;
@@ -210,11 +210,11 @@ pub async fn redeem(
     let mut site = read_site(site, &invitation.name, invitation.quota_bytes)?;
     site.only_mapped_networks = invitation.only_mapped_networks;
     if site.public_key != public_key || site.id == controller.member.cluster_id {
-        return Err(Status::permission_denied("the identity in the request is not the caller's"));
+        return Err(Error::denied("the identity in the request is not the caller's"));
     }
     check_is_no_impostor(&controller.state(), &site)?;
     if is_name_taken(&controller.state(), &site.name, site.id) {
-        return Err(Status::already_exists(format!(
+        return Err(Error::already_exists(format!(
             "it already has a site named {}; run `bell site invite` there with a different name",
             site.name
         )));
@@ -230,7 +230,7 @@ fn valid_invitation(
     hash: &[u8; 32],
     public_key: &[u8],
     now: u64,
-) -> Result<Invitation, Status> {
+) -> Result<Invitation, Error> {
     let invitation = state.dr.invitations.get(hash);
     let invitation = invitation.ok_or_else(|| unusable("is unknown or has expired"))?;
     match invitation.used_by.as_deref() {
@@ -243,10 +243,8 @@ fn valid_invitation(
     }
 }
 
-fn unusable(why: &str) -> Status {
-    Status::permission_denied(format!(
-        "the token {why}; run `bell site invite` there for a new one"
-    ))
+fn unusable(why: &str) -> Error {
+    Error::denied(format!("the token {why}; run `bell site invite` there for a new one"))
 }
 
 #[cfg(test)]

@@ -11,12 +11,12 @@ use bellwether_core::dr::{DrChange, PeerView, Replication, ReplicationId, SiteEd
 use bellwether_pki::{CaPin, check_site_addresses};
 use bellwether_proto::v1;
 use bellwether_types::ClusterId;
-use tonic::Status;
 
 use super::connection::{answer, client, note_cluster_version, note_contact};
 use super::{GENERATION_MAX, every_second, excerpt, pairing};
 use crate::base::commit::Leading;
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 use crate::dr::incoming::Incoming;
 use crate::dr::outgoing::Outgoing;
 use crate::dr::{change, readiness};
@@ -96,14 +96,14 @@ pub async fn probe(controller: &Arc<Controller>, site: ClusterId) {
 }
 
 /// Whether the replica site runs release 0.2, which does not test whether replicated VMs would start.
-pub async fn is_release_0_2(controller: &Arc<Controller>, site: ClusterId) -> Result<bool, Status> {
+pub async fn is_release_0_2(controller: &Arc<Controller>, site: ClusterId) -> Result<bool, Error> {
     let request = site_view(&controller.state(), site);
     let reply = answer(controller, site, client(controller, site).await?.sync(request)).await?;
     Ok(reply.replications.iter().any(|view| view.failover.is_none()))
 }
 
 /// Runs one `Sync` exchange with a site, and returns the round-trip time in microseconds.
-async fn exchange(controller: &Arc<Controller>, term: u64, site: ClusterId) -> Result<u64, Status> {
+async fn exchange(controller: &Arc<Controller>, term: u64, site: ClusterId) -> Result<u64, Error> {
     let mut client = client(controller, site).await?;
     let call = async {
         let request = site_view(&controller.state(), site);
@@ -174,7 +174,7 @@ pub async fn answer_sync(
     term: u64,
     site: ClusterId,
     request: &v1::SiteView,
-) -> Result<v1::SiteView, Status> {
+) -> Result<v1::SiteView, Error> {
     let leading = Leading::of(controller);
     steps::answer_sync(&leading, site, &reports(request)).await;
     follow_addresses(controller, site, request).await;
@@ -211,8 +211,8 @@ async fn follow_addresses(controller: &Controller, site: ClusterId, view: &v1::S
         .is_some_and(|known| !known.has_fixed_addresses && known.addresses != view.addresses);
     if is_new && check_site_addresses(&view.addresses).is_ok() {
         let edit = SiteEdit { addresses: Some((view.addresses.clone(), false)), ..<_>::default() };
-        if let Err(status) = change(controller, DrChange::EditSite { site, edit }).await {
-            tracing::debug!(problem = status.message(), "cannot record a site's addresses");
+        if let Err(error) = change(controller, DrChange::EditSite { site, edit }).await {
+            tracing::debug!(problem = error.message(), "cannot record a site's addresses");
         }
     }
 }

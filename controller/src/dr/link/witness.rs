@@ -6,11 +6,11 @@ use bellwether_controller_steps::dr::{self as steps, Answer, CLAIMS_MAX, Claim, 
 use bellwether_proto::v1;
 use bellwether_types::ClusterId;
 use futures::future::join_all;
-use tonic::Status;
 
 use super::GENERATION_MAX;
 use crate::base::commit::Leading;
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 
 const UUID_LEN: usize = 36;
 
@@ -21,10 +21,10 @@ pub async fn answer_claims(
     term: u64,
     site: ClusterId,
     request: v1::WitnessRequest,
-) -> Result<v1::WitnessReply, Status> {
+) -> Result<v1::WitnessReply, Error> {
     if request.claims.len() > CLAIMS_MAX {
         let text = format!("a witness takes at most {CLAIMS_MAX} replications of one site");
-        return Err(Status::invalid_argument(text));
+        return Err(Error::invalid(text));
     }
     let (log, timers) = (Leading::of(controller), controller.part::<Timers>());
     let mut answers = Vec::new();
@@ -37,13 +37,13 @@ pub async fn answer_claims(
     Ok(v1::WitnessReply { answers })
 }
 
-fn read(owner: ClusterId, claim: v1::WitnessClaim) -> Result<Claim, Status> {
+fn read(owner: ClusterId, claim: v1::WitnessClaim) -> Result<Claim, Error> {
     let v1::Generation { id, generation } = claim.of.unwrap_or_default();
     let is_id = id.len() == UUID_LEN && uuid::Uuid::try_parse(&id).is_ok();
     match claim.peer.parse::<ClusterId>() {
         Ok(peer) if is_id && peer != owner && generation <= GENERATION_MAX => {
             Ok(Claim { id, generation, peer, is_takeover: claim.takeover })
         }
-        _ => Err(Status::invalid_argument("a claim is malformed")),
+        _ => Err(Error::invalid("a claim is malformed")),
     }
 }

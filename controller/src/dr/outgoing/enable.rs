@@ -13,7 +13,6 @@ use bellwether_types::VmId;
 use bellwether_types::capability::REPLICATION;
 use futures::future::try_join_all;
 use tokio::time::{sleep, timeout};
-use tonic::{Code, Status};
 use uuid::Uuid;
 
 use super::extend::add_vms;
@@ -24,6 +23,7 @@ use super::{CALL_TIMEOUT, check_owner_current, describe, remove, settings, wire_
 use crate::base::agents::within;
 use crate::base::commit::{refusal, until};
 use crate::base::controller::Controller;
+use crate::base::error::{Error, ErrorKind};
 use crate::base::files::storage_ref;
 use crate::dr::outgoing::Outgoing;
 use crate::dr::{change, find, jobs, link};
@@ -38,7 +38,7 @@ const OUTDATED_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 pub async fn enable(
     controller: &Arc<Controller>,
     request: v1::EnableReplicationRequest,
-) -> Result<v1::Replication, Status> {
+) -> Result<v1::Replication, Error> {
     let settings = settings(Settings::default(), request.settings.as_ref())?;
     let peer = controller.state().find_site(&request.site).map_err(refusal)?.id;
     let is_it = |it: &&Replication| it.peer == peer && it.name == request.group && it.owns();
@@ -89,9 +89,9 @@ pub async fn enable(
             let _ends_by_itself = await_removal(controller, &replication).await;
             return Err(refused);
         }
-        Err(status) => notes.push(format!(
+        Err(error) => notes.push(format!(
             "the other site has not accepted the replication yet, and is asked again: {}",
-            status.message()
+            error.message()
         )),
     }
     let mut reply = describe(controller, &find(controller, &id)?);
@@ -110,9 +110,9 @@ fn members(
     state: &State,
     request: &v1::EnableReplicationRequest,
     group: Option<&Replication>,
-) -> Result<(String, Vec<Subject>), Status> {
+) -> Result<(String, Vec<Subject>), Error> {
     if !(1..=GROUP_MAX).contains(&request.vms.len()) {
-        return Err(Status::invalid_argument(format!("give 1 to {GROUP_MAX} VMs")));
+        return Err(Error::invalid(format!("give 1 to {GROUP_MAX} VMs")));
     }
     let is_member = |name: &&String| {
         state.find_vm(name).zip(group).is_some_and(|(vm, group)| group.vms.contains_key(&vm.id))
@@ -120,22 +120,22 @@ fn members(
     let has_new = !request.vms.iter().all(|name| is_member(&name));
     let mut ids = BTreeSet::<VmId>::new();
     for name in request.vms.iter().filter(|name| !has_new || !is_member(name)) {
-        let unknown = || Status::not_found(format!("there is no VM `{name}`; see `bell vm list`"));
+        let unknown = || Error::not_found(format!("there is no VM `{name}`; see `bell vm list`"));
         let vm = state.find_vm(name).ok_or_else(unknown)?;
         if let Some(other) = state.replication_of(vm.id) {
-            return Err(Status::already_exists(format!(
+            return Err(Error::already_exists(format!(
                 "VM {name} is already replicated; see `bell replication status {}`",
                 other.name
             )));
         }
         ids.insert(vm.id);
     }
-    let subjects = subjects(state, &ids).map_err(Status::failed_precondition)?;
+    let subjects = subjects(state, &ids).map_err(Error::refused)?;
     let name = match (request.group.as_str(), subjects.as_slice()) {
         ("", [only]) => only.vm.spec.name.clone(),
         ("", _) => {
             let text = "several VMs form a consistency group; give it a name with --group";
-            return Err(Status::invalid_argument(text));
+            return Err(Error::invalid(text));
         }
         (group, _) => group.to_owned(),
     };
@@ -155,7 +155,7 @@ async fn measure(
     controller: &Controller,
     replica: &v1::ReplicaRef,
     subjects: &[Subject],
-) -> Result<(Vec<v1::ReplicaVm>, u64), Status> {
+) -> Result<(Vec<v1::ReplicaVm>, u64), Error> {
     let mut senders = start(controller, replica, subjects).await?;
     let (vms, before) = survey(&mut senders, subjects).await?;
     if !subjects.iter().any(Subject::is_running) {
@@ -171,7 +171,7 @@ async fn start(
     controller: &Controller,
     replica: &v1::ReplicaRef,
     subjects: &[Subject],
-) -> Result<Vec<Sender>, Status> {
+) -> Result<Vec<Sender>, Error> {
     let starts =
         try_join_all(subjects.iter().map(|it| Sender::start(controller, replica, it, None)));
     starts.await
@@ -181,7 +181,7 @@ async fn start(
 async fn survey(
     senders: &mut [Sender],
     subjects: &[Subject],
-) -> Result<(Vec<v1::ReplicaVm>, u64), Status> {
+) -> Result<(Vec<v1::ReplicaVm>, u64), Error> {
     let mut answers = Vec::new();
     for (sender, subject) in senders.iter_mut().zip(subjects) {
         sender.cut(subject, v1::CutRequest { survey: true, ..<_>::default() }).await;
@@ -197,7 +197,7 @@ async fn survey(
 pub async fn announce(
     controller: &Arc<Controller>,
     replication: &Replication,
-) -> Result<(), Status> {
+) -> Result<(), Error> {
     // Connect to the other site first, so that `describe_files` starts no data movers if that site does not answer.
     link::client(controller, replication.peer).await?;
     let vms =
@@ -210,18 +210,18 @@ pub async fn describe_files(
     controller: &Controller,
     replication: &Replication,
     vms: &BTreeSet<VmId>,
-) -> Result<Vec<v1::ReplicaVm>, Status> {
+) -> Result<Vec<v1::ReplicaVm>, Error> {
     let replica = jobs::replica_ref(&controller.state(), replication)?;
-    let subjects = subjects(&controller.state(), vms).map_err(Status::aborted)?;
+    let subjects = subjects(&controller.state(), vms).map_err(Error::aborted)?;
     let mut senders = start(controller, &replica, &subjects).await?;
     Ok(survey(&mut senders, &subjects).await?.0)
 }
 
 /// Whether an error is a refusal by the other site, which means that nothing has changed there.
-pub fn is_refusal(status: &Status) -> bool {
-    use Code::{AlreadyExists, FailedPrecondition, InvalidArgument, NotFound};
-    matches!(status.code(), AlreadyExists | FailedPrecondition | InvalidArgument | NotFound)
-        || matches!(status.code(), Code::PermissionDenied | Code::ResourceExhausted)
+pub fn is_refusal(status: &Error) -> bool {
+    use ErrorKind::{AlreadyExists, Invalid, NotFound, Refused};
+    matches!(status.kind(), AlreadyExists | Refused | Invalid | NotFound)
+        || matches!(status.kind(), ErrorKind::Denied | ErrorKind::Exhausted)
 }
 
 /// Asks the other site to create the replica. `Ok(Err(_))` means that the site refused. `Err(_)` means that it is
@@ -230,7 +230,7 @@ async fn create_replica(
     controller: &Arc<Controller>,
     replication: &Replication,
     vms: Vec<v1::ReplicaVm>,
-) -> Result<Result<(), Status>, Status> {
+) -> Result<Result<(), Error>, Error> {
     let request = v1::CreateReplicaRequest {
         id: replication.id.clone(),
         name: replication.name.clone(),
@@ -239,9 +239,11 @@ async fn create_replica(
         seed_repository: replication.seed_repository.clone(),
     };
     let mut client = link::client(controller, replication.peer).await?;
-    if let Err(status) = client.create_replica(within(CALL_TIMEOUT, request)).await {
-        let failure = link::failed(controller, replication.peer, &status);
-        return if is_refusal(&status) { Ok(Err(failure)) } else { Err(failure) };
+    if let Err(error) =
+        client.create_replica(within(CALL_TIMEOUT, request)).await.map_err(Error::from)
+    {
+        let failure = link::failed(controller, replication.peer, &error);
+        return if is_refusal(&error) { Ok(Err(failure)) } else { Err(failure) };
     }
     Ok(Ok(()))
 }
@@ -250,7 +252,7 @@ async fn create_replica(
 pub async fn await_removal(
     controller: &Arc<Controller>,
     replication: &Replication,
-) -> Result<(), Status> {
+) -> Result<(), Error> {
     let is_gone =
         |state: &State| (!state.dr.replications.contains_key(&replication.id)).then_some(());
     let outcome = async {
@@ -261,7 +263,7 @@ pub async fn await_removal(
     };
     timeout(REMOVAL_WAIT_MAX, outcome).await.unwrap_or_else(|_| {
         let why = problem(controller, replication).unwrap_or_else(|| "its files are large".into());
-        Err(Status::deadline_exceeded(format!(
+        Err(Error::timed_out(format!(
             "the replication of {} is still being disabled: {why}. That continues by itself; with --force it does \
              not wait for the other site",
             replication.name
@@ -271,7 +273,7 @@ pub async fn await_removal(
 
 /// Returns once the other site reports a generation that this site has lost in a recovery. That site then refuses to
 /// drop its replica. The report is not in the replicated state, so it is polled.
-async fn until_outdated(controller: &Controller, id: &str) -> Status {
+async fn until_outdated(controller: &Controller, id: &str) -> Error {
     loop {
         if let Ok(replication) = find(controller, id)
             && let Err(outdated) = check_owner_current(controller, &replication)

@@ -9,7 +9,6 @@ use bellwether_core::dr::{DrChange, Replication};
 use bellwether_proto::v1;
 use bellwether_types::VmId;
 use tokio::time::timeout;
-use tonic::{Code, Status};
 
 use super::enable::{describe_files, is_refusal, records};
 use super::sender::Subject;
@@ -17,6 +16,7 @@ use super::{CALL_TIMEOUT, describe, generation, settings};
 use crate::base::agents::within;
 use crate::base::commit::until;
 use crate::base::controller::Controller;
+use crate::base::error::{Error, ErrorKind};
 use crate::dr::outgoing::Outgoing;
 use crate::dr::{change, find, link};
 
@@ -25,7 +25,7 @@ const ANSWER_WAIT_MAX: Duration = Duration::from_secs(15);
 
 /// Whether the other site has accepted the VMs that are being added to a consistency group; `None` before its first
 /// answer.
-pub type Answer = Option<Result<(), Status>>;
+pub type Answer = Option<Result<(), Error>>;
 
 /// Commits the group's new VMs, and waits until the other site has accepted or refused them; see [`offer_members`].
 pub async fn add_vms(
@@ -33,11 +33,11 @@ pub async fn add_vms(
     group: &Replication,
     request: &v1::EnableReplicationRequest,
     subjects: &[Subject],
-) -> Result<v1::Replication, Status> {
+) -> Result<v1::Replication, Error> {
     let Replication { id, name, generation, .. } = group;
     let has_settings = settings(group.settings, request.settings.as_ref())? != group.settings;
     if has_settings || !request.seed_repository.is_empty() {
-        return Err(Status::invalid_argument(format!(
+        return Err(Error::invalid(format!(
             "{name} already exists, so its new VMs get its settings and no seed; leave those out, and change the \
              group with `bell replication set {name}`"
         )));
@@ -74,20 +74,22 @@ pub async fn add_vms(
 pub async fn offer_members(
     controller: &Arc<Controller>,
     group: &Replication,
-) -> Result<Option<String>, Status> {
+) -> Result<Option<String>, Error> {
     let flow = controller.part::<Outgoing>().flow(group);
     let mut client = link::client(controller, group.peer).await?;
     let vms = describe_files(controller, group, &group.joining).await?;
     let request = v1::ExtendReplicaRequest { of: Some(generation(group)), vms };
-    let Err(status) = client.extend_replica(within(CALL_TIMEOUT, request)).await else {
+    let Err(error) =
+        client.extend_replica(within(CALL_TIMEOUT, request)).await.map_err(Error::from)
+    else {
         flow.extension.send_replace(Some(Ok(())));
         return Ok(None);
     };
-    let failure = link::failed(controller, group.peer, &status);
-    if !is_refusal(&status) && status.code() != Code::Unimplemented {
+    let failure = link::failed(controller, group.peer, &error);
+    if !is_refusal(&error) && error.kind() != ErrorKind::Unsupported {
         return Err(failure);
     }
     let why = failure.message().to_owned();
-    flow.extension.send_replace(Some(Err(Status::failed_precondition(why.clone()))));
+    flow.extension.send_replace(Some(Err(Error::refused(why.clone()))));
     Ok(Some(why))
 }

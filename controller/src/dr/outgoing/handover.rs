@@ -10,7 +10,6 @@ use futures::TryStreamExt;
 use futures::future::try_join3;
 use futures::stream::FuturesUnordered;
 use tokio::sync::mpsc;
-use tonic::Status;
 
 use super::sender::{Subject, confused, next_frame, subjects};
 use super::status::capacity;
@@ -18,18 +17,19 @@ use super::stream::{Stream, input};
 use super::switch::{Switch, next_pieces};
 use crate::backup::mover::{Job, Mover};
 use crate::base::commit::{Leading, refusal};
+use crate::base::error::Error;
 use crate::dr::jobs;
 
 /// A pre-copy is assumed to be at least this fast, in case the link was measured during a stall.
 const PRE_COPY_BYTES_PER_S_MIN: u64 = 1 << 20;
 
 /// Waits for a switchover, and returns once all its VMs are stopped and their memory is sent.
-pub async fn run(stream: &Stream) -> Result<(), Status> {
+pub async fn run(stream: &Stream) -> Result<(), Error> {
     let (controller, replication) = (&stream.controller, &stream.replication);
     let site = Leading::of(controller);
     let Some(switch) = steps::await_copying(&site, replication).await? else { return Ok(()) };
     let subjects = subjects(&controller.state(), replication.vms.keys());
-    let subjects = subjects.map_err(Status::aborted)?;
+    let subjects = subjects.map_err(Error::aborted)?;
     let capacity = capacity(controller, replication).map_or(0, |it| it.bytes_per_s);
     let disks_bytes_per_s = stream.flow.figures().demand.link_bytes_per_s;
     let running = subjects.iter().filter(|subject| subject.is_running());
@@ -61,7 +61,7 @@ async fn send_memory(
     switch: &Switch,
     subject: &Subject,
     bytes_per_s: u64,
-) -> Result<(), Status> {
+) -> Result<(), Error> {
     let (site, vm) = (Leading::of(&stream.controller), &subject.vm);
     let state_key = jobs::state_key(&stream.controller)?;
     let storage = stream.controller.state().storage(DEFAULT_STORAGE).map_err(refusal)?;
@@ -76,11 +76,7 @@ async fn send_memory(
 }
 
 /// Tells the mover what to send: first all pieces of the pre-copy, and then the rest of the sealed state file.
-async fn feed(
-    switch: &Switch,
-    vm: VmId,
-    mover: mpsc::Sender<v1::MoverInput>,
-) -> Result<(), Status> {
+async fn feed(switch: &Switch, vm: VmId, mover: mpsc::Sender<v1::MoverInput>) -> Result<(), Error> {
     let frame = |kind| v1::MoverInput { kind: Some(input(kind)) };
     while let Some(pieces) = next_pieces(switch, vm).await {
         let _explained_by_the_output = mover.send(frame(Kind::Pieces(pieces))).await;
@@ -91,7 +87,7 @@ async fn feed(
 }
 
 /// Relays the mover's frames until the whole file is sent.
-async fn relay(stream: &Stream, switch: &Switch, vm: &Vm, mover: &mut Mover) -> Result<(), Status> {
+async fn relay(stream: &Stream, switch: &Switch, vm: &Vm, mover: &mut Mover) -> Result<(), Error> {
     loop {
         match next_frame(mover, &vm.spec.name).await? {
             Kind::Memory(range) => {

@@ -22,7 +22,7 @@ mod switch;
 mod switchover;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bellwether_controller_steps::dr::LastSwitch;
@@ -32,12 +32,13 @@ use bellwether_core::readiness::Status as Readiness;
 use bellwether_proto::v1;
 use bellwether_types::ClusterId;
 use figures::{Figures, Line};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
-use tonic::Status;
 
 use super::{change, link};
 use crate::base::agents::within;
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 
 pub use enable::{announce, await_removal, enable};
 pub use extend::offer_members;
@@ -69,8 +70,8 @@ struct Flow {
 
 impl Outgoing {
     pub fn forget(&self) {
-        lock(&self.flows).clear();
-        lock(&self.lines).clear();
+        self.flows.lock().clear();
+        self.lines.lock().clear();
     }
 
     /// Requests a comparison of all data by hash for the next point.
@@ -113,7 +114,7 @@ impl Outgoing {
     }
 
     fn flow(&self, replication: &Replication) -> Arc<Flow> {
-        let mut flows = lock(&self.flows);
+        let mut flows = self.flows.lock();
         let flow = flows.entry(replication.id.clone()).or_default();
         if flow.generation < replication.generation {
             *flow = Arc::new(Flow { generation: replication.generation, ..Flow::default() });
@@ -122,23 +123,19 @@ impl Outgoing {
     }
 
     fn line(&self, site: ClusterId) -> Arc<Mutex<Line>> {
-        Arc::clone(lock(&self.lines).entry(site).or_default())
+        Arc::clone(self.lines.lock().entry(site).or_default())
     }
 
     fn forget_removed(&self, state: &State) {
-        lock(&self.flows).retain(|id, _| state.dr.replications.contains_key(id));
-        lock(&self.lines).retain(|site, _| state.dr.sites.contains_key(site));
+        self.flows.lock().retain(|id, _| state.dr.replications.contains_key(id));
+        self.lines.lock().retain(|site, _| state.dr.sites.contains_key(site));
     }
 }
 
 impl Flow {
     fn figures(&self) -> MutexGuard<'_, Figures> {
-        lock(&self.figures)
+        self.figures.lock()
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn generation(replication: &Replication) -> v1::Generation {
@@ -149,10 +146,10 @@ fn generation(replication: &Replication) -> v1::Generation {
 pub fn check_owner_current(
     controller: &Controller,
     replication: &Replication,
-) -> Result<(), Status> {
+) -> Result<(), Error> {
     let why = controller.part::<Outgoing>().why_owner_outdated(&controller.state(), replication);
     match why {
-        Some(why) => Err(Status::failed_precondition(why)),
+        Some(why) => Err(Error::refused(why)),
         None => Ok(()),
     }
 }
@@ -161,12 +158,12 @@ pub fn check_owner_current(
 pub async fn offer(
     controller: &Arc<Controller>,
     replication: &Replication,
-) -> Result<PeerView, Status> {
+) -> Result<PeerView, Error> {
     let (peer, attempt) = (replication.peer, replication.attempt);
     let request = v1::TakeOwnershipRequest { of: Some(generation(replication)), attempt };
     let mut client = link::client(controller, peer).await?;
     let reply = client.take_ownership(within(CALL_TIMEOUT, request)).await;
-    let reply = reply.map_err(|status| link::failed(controller, peer, &status))?;
+    let reply = reply.map_err(|status| link::failed(controller, peer, &status.into()))?;
     Ok(link::peer_view(reply.into_inner()))
 }
 
@@ -174,23 +171,20 @@ pub async fn offer(
 pub async fn drop_replica(
     controller: &Arc<Controller>,
     replication: &Replication,
-) -> Result<(), Status> {
+) -> Result<(), Error> {
     let mut client = link::client(controller, replication.peer).await?;
     let reply = client.drop_replica(within(CALL_TIMEOUT, generation(replication))).await;
-    reply.map(drop).map_err(|status| link::failed(controller, replication.peer, &status))
+    reply.map(drop).map_err(|status| link::failed(controller, replication.peer, &status.into()))
 }
 
 /// Removes this site's part of a replication, without telling the other site.
-pub async fn remove(controller: &Controller, replication: &Replication) -> Result<(), Status> {
+pub async fn remove(controller: &Controller, replication: &Replication) -> Result<(), Error> {
     let (id, generation) = (replication.id.clone(), replication.generation);
     change(controller, DrChange::Remove { id, generation }).await.map(drop)
 }
 
 /// Applies the fields that are set in `patch` to the settings, and validates the result.
-pub fn settings(
-    old: Settings,
-    patch: Option<&v1::ReplicationSettings>,
-) -> Result<Settings, Status> {
+pub fn settings(old: Settings, patch: Option<&v1::ReplicationSettings>) -> Result<Settings, Error> {
     let patch = patch.copied().unwrap_or_default();
     let new = Settings {
         rpo_ms: patch.rpo_ms.unwrap_or(old.rpo_ms),
@@ -200,14 +194,14 @@ pub fn settings(
         freeze_interval_s: patch.freeze_interval_s.unwrap_or(old.freeze_interval_s),
         are_backups_optional: patch.require_backups.map_or(old.are_backups_optional, |it| !it),
     };
-    new.problem().map_or(Ok(new), |problem| Err(Status::invalid_argument(problem)))
+    new.problem().map_or(Ok(new), |problem| Err(Error::invalid(problem)))
 }
 
 /// The settings that an owner has sent, as far as this cluster's version can record them.
 pub fn settings_of_peer(
     state: &State,
     sent: Option<&v1::ReplicationSettings>,
-) -> Result<Settings, Status> {
+) -> Result<Settings, Error> {
     let mut settings = settings(Settings::default(), sent)?;
     settings.are_backups_optional &= state.version >= bellwether_core::version::SITE_SAFEGUARDS;
     Ok(settings)
@@ -227,6 +221,7 @@ pub fn wire_settings(settings: &Settings) -> v1::ReplicationSettings {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::base::error::ErrorKind;
 
     #[test]
     fn a_settings_patch_keeps_unset_fields_and_is_validated() {
@@ -234,6 +229,6 @@ mod tests {
         let rpo = |rpo_ms| v1::ReplicationSettings { rpo_ms: Some(rpo_ms), ..<_>::default() };
         assert_eq!(settings(old, Some(&rpo(9_000))).unwrap(), Settings { rpo_ms: 9_000, ..old });
         assert_eq!(settings(Settings::default(), Some(&wire_settings(&old))).unwrap(), old);
-        assert_eq!(settings(old, Some(&rpo(1))).unwrap_err().code(), tonic::Code::InvalidArgument);
+        assert_eq!(settings(old, Some(&rpo(1))).unwrap_err().kind(), ErrorKind::Invalid);
     }
 }

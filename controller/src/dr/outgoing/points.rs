@@ -16,14 +16,13 @@ use bellwether_proto::v1::replica_frame::Kind;
 use bellwether_replica::wire::unpack_blocks;
 use futures::future::try_join_all;
 use tokio::time::timeout;
-use tonic::{Code, Status};
 
 use super::figures::{Demand, per_s};
-use super::lock;
 use super::sender::{Sender, Subject, describe_memory, subjects};
 use super::stream::Stream;
 use super::switch::Switch;
 use crate::base::commit::{Leading, until};
+use crate::base::error::{Error, ErrorKind};
 use crate::dr::{Problems, jobs};
 
 /// During a switchover, points are taken back to back, but no more often than this.
@@ -51,7 +50,7 @@ struct Points<'a> {
 
 /// Takes and sends recovery points until a switchover has sent its final point. Returns the change that surrenders the
 /// VMs to the other site, for the caller to commit.
-pub async fn run(stream: &Stream, base: Vec<v1::FileBase>) -> Result<DrChange, Status> {
+pub async fn run(stream: &Stream, base: Vec<v1::FileBase>) -> Result<DrChange, Error> {
     let points = Points { stream, senders: Vec::new(), base, asked_ms: 0, committed_ms: None };
     steps::send_points(&Leading::of(&stream.controller), &stream.replication, points).await
 }
@@ -63,7 +62,7 @@ impl steps::Points<Leading> for Points<'_> {
         subjects(&self.stream.controller.state(), self.stream.replication.vms.keys())
     }
 
-    async fn await_turn(&mut self) -> Result<Vec<Subject>, Status> {
+    async fn await_turn(&mut self) -> Result<Vec<Subject>, Error> {
         let stream = self.stream;
         let (flow, replication) = (&stream.flow, &stream.replication);
         let due_ms = match flow.switch.copying() {
@@ -83,15 +82,11 @@ impl steps::Points<Leading> for Points<'_> {
         let idle = try_join_all(self.senders.iter_mut().map(Sender::idle));
         tokio::select! {
             subjects = turn => subjects,
-            Err(status) = idle => Err(status),
+            Err(error) = idle => Err(error),
         }
     }
 
-    async fn send(
-        &mut self,
-        subjects: &[Subject],
-        ending: Option<&Switch>,
-    ) -> Result<bool, Status> {
+    async fn send(&mut self, subjects: &[Subject], ending: Option<&Switch>) -> Result<bool, Error> {
         let stream = self.stream;
         let sent = Box::pin(self.take(subjects, ending));
         match ending {
@@ -108,11 +103,7 @@ impl steps::Points<Leading> for Points<'_> {
 impl Points<'_> {
     /// Captures and sends one point. If `ending` is given, this is the final point of that switchover. If a VM no
     /// longer matches its description in `subjects` after the capture, this sends nothing and returns false.
-    async fn take(
-        &mut self,
-        subjects: &[Subject],
-        ending: Option<&Switch>,
-    ) -> Result<bool, Status> {
+    async fn take(&mut self, subjects: &[Subject], ending: Option<&Switch>) -> Result<bool, Error> {
         let stream = self.stream;
         subjects.iter().try_for_each(|it| stream.check_encryption(&it.vm))?;
         let (comparisons, link_bytes) = {
@@ -131,7 +122,7 @@ impl Points<'_> {
         if ending.is_some_and(|it| !it.cold)
             && stream.flow.figures().backlog_bytes > FINAL_BYTES_MAX
         {
-            return Err(Status::aborted(
+            return Err(Error::aborted(
                 "too much would have to be compared while the guests are paused, as for a disk on a block device; \
                  switch over with --cold",
             ));
@@ -158,7 +149,7 @@ impl Points<'_> {
         &mut self,
         subjects: &[Subject],
         is_final: bool,
-    ) -> Result<Option<Vec<v1::ReplicaVm>>, Status> {
+    ) -> Result<Option<Vec<v1::ReplicaVm>>, Error> {
         let stream = self.stream;
         // The guests wait for the final point, so they are better served by a switchover that fails at once.
         let mut retries = if is_final { 0 } else { CUT_RETRIES_MAX };
@@ -170,7 +161,7 @@ impl Points<'_> {
             match captured {
                 Ok(vms) if is_current => return Ok(Some(vms)),
                 Ok(_) => {}
-                Err(status) if status.code() == Code::Aborted && retries > 0 => {
+                Err(status) if status.kind() == ErrorKind::Aborted && retries > 0 => {
                     tracing::warn!(error = status.message(), "a recovery point was interrupted");
                     bellwether_failpoint::hold("point-interrupted").await;
                     retries -= 1;
@@ -183,7 +174,7 @@ impl Points<'_> {
             }
             // Ending the send jobs is the only way to make them release what they have captured.
             self.senders.clear();
-            lock(&stream.routes).clear();
+            stream.routes.lock().clear();
             if !is_current {
                 return Ok(None);
             }
@@ -191,7 +182,7 @@ impl Points<'_> {
     }
 
     /// Starts a send job for each VM that has none, and for each VM whose VMM has changed since the last point.
-    async fn ensure_senders(&mut self, subjects: &[Subject]) -> Result<(), Status> {
+    async fn ensure_senders(&mut self, subjects: &[Subject]) -> Result<(), Error> {
         let stream = self.stream;
         let replica = jobs::replica_ref(&stream.controller.state(), &stream.replication)?;
         let (replica, mut old) = (&replica, std::mem::take(&mut self.senders).into_iter());
@@ -215,7 +206,7 @@ impl Points<'_> {
         }
         self.senders = try_join_all(starts).await?;
         let ids = subjects.iter().map(|subject| subject.vm.id.to_string());
-        *lock(&stream.routes) = ids.zip(self.senders.iter().map(Sender::route)).collect();
+        *stream.routes.lock() = ids.zip(self.senders.iter().map(Sender::route)).collect();
         Ok(())
     }
 
@@ -225,7 +216,7 @@ impl Points<'_> {
         &mut self,
         subjects: &[Subject],
         is_final: bool,
-    ) -> Result<Vec<v1::ReplicaVm>, Status> {
+    ) -> Result<Vec<v1::ReplicaVm>, Error> {
         self.asked_ms = self.stream.now_ms();
         let shared = if is_final { v1::CutRequest::default() } else { self.extras() };
         let is_group = subjects.iter().filter(|subject| subject.is_running()).count() > 1;

@@ -8,12 +8,12 @@ use bellwether_proto::v1::replica_frame::Kind;
 use bellwether_types::VmId;
 use prost::Message;
 use tokio::sync::mpsc;
-use tonic::Status;
 
 use super::stream::{Stream, input};
 use crate::backup::mover::{self, Input, Job, Mover, Output};
 use crate::backup::record;
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 use crate::dr::{Problems, incoming, jobs};
 
 /// Once a stream has been open for this long, any progress clears the error that ended the previous stream.
@@ -137,17 +137,17 @@ impl Subject {
 
     /// For a VM that is not running, checks that its files cannot have changed since the point was requested. For a
     /// running VM, the VMM guarantees a consistent point.
-    pub fn check_rested(&self, state: &State) -> Result<(), Status> {
+    pub fn check_rested(&self, state: &State) -> Result<(), Error> {
         let has_rested = |now: &Vm| now.epoch == self.vm.epoch && self.is_current(state);
         if self.is_running() || state.vms.get(&self.vm.id).is_some_and(has_rested) {
             return Ok(());
         }
         let name = &self.vm.spec.name;
-        Err(Status::aborted(format!("VM {name} was started or changed while its disks were read")))
+        Err(Error::aborted(format!("VM {name} was started or changed while its disks were read")))
     }
 
     /// Starts a data mover job on the VM's node. If the VM is not running, any node that can access its files is used.
-    pub async fn start(&self, controller: &Controller, job: Job) -> Result<Mover, Status> {
+    pub async fn start(&self, controller: &Controller, job: Job) -> Result<Mover, Error> {
         let node = match &self.host {
             Some(node) => node.clone(),
             None => mover::node_for(controller, &self.vm.spec).await?,
@@ -171,7 +171,7 @@ impl Sender {
         replica: &v1::ReplicaRef,
         subject: &Subject,
         direct: Option<v1::MigrationTarget>,
-    ) -> Result<Self, Status> {
+    ) -> Result<Self, Error> {
         let (vm, replica, runs_here) = (&subject.vm, Some(replica.clone()), subject.is_running());
         let job = Job::Send(v1::SendJob { replica, vm_id: vm.id.to_string(), runs_here, direct });
         let mover = subject.start(controller, job).await?;
@@ -199,7 +199,7 @@ impl Sender {
         self.mover.send(input(Kind::Cut(request))).await;
     }
 
-    pub async fn reach(&mut self, stage: BackupStage) -> Result<(), Status> {
+    pub async fn reach(&mut self, stage: BackupStage) -> Result<(), Error> {
         match next_output(&mut self.mover).await? {
             Output::Waiting(reached) if reached == i32::from(stage) => Ok(()),
             _ => Err(confused(&self.name)),
@@ -212,7 +212,7 @@ impl Sender {
 
     /// Returns this VM's description and file list for the point that was just captured. If the mover's job only asked
     /// for sizes (its `survey` flag), this also returns how many bytes the guest has written since its VMM started.
-    pub async fn files(&mut self, subject: &Subject) -> Result<(v1::ReplicaVm, u64), Status> {
+    pub async fn files(&mut self, subject: &Subject) -> Result<(v1::ReplicaVm, u64), Error> {
         let mut written_bytes = 0;
         loop {
             match next_frame(&mut self.mover, &self.name).await? {
@@ -232,7 +232,7 @@ impl Sender {
     }
 
     /// Forwards all disk data of the point to the other site, and returns the size of that data in bytes.
-    pub async fn transfer(&mut self, stream: &Stream) -> Result<u64, Status> {
+    pub async fn transfer(&mut self, stream: &Stream) -> Result<u64, Error> {
         let (mut last, mut last_us) = (v1::FilesSent::default(), stream.controller.clock.now_us());
         while !last.complete {
             match next_frame(&mut self.mover, &self.name).await? {
@@ -250,7 +250,7 @@ impl Sender {
 
     /// Runs between two points, and discards the data mover's keep-alive messages. Returns only when the mover fails or
     /// sends anything else.
-    pub async fn idle(&mut self) -> Result<(), Status> {
+    pub async fn idle(&mut self) -> Result<(), Error> {
         next_output(&mut self.mover).await?;
         Err(confused(&self.name))
     }
@@ -269,7 +269,7 @@ fn note_progress(stream: &Stream, last: &v1::FilesSent, sent: &v1::FilesSent) {
 }
 
 /// Returns the next output that is not just a heartbeat. Cancel-safe.
-async fn next_output(mover: &mut Mover) -> Result<Output, Status> {
+async fn next_output(mover: &mut Mover) -> Result<Output, Error> {
     loop {
         match mover.next().await? {
             Output::Progress(report) if !report.done => {}
@@ -278,15 +278,15 @@ async fn next_output(mover: &mut Mover) -> Result<Output, Status> {
     }
 }
 
-pub async fn next_frame(mover: &mut Mover, vm_name: &str) -> Result<Kind, Status> {
+pub async fn next_frame(mover: &mut Mover, vm_name: &str) -> Result<Kind, Error> {
     match next_output(mover).await? {
         Output::Frame(v1::ReplicaFrame { kind: Some(kind) }) => Ok(kind),
         _ => Err(confused(vm_name)),
     }
 }
 
-pub fn confused(vm_name: &str) -> Status {
-    Status::aborted(format!("the data mover of VM {vm_name} sent an unexpected message"))
+pub fn confused(vm_name: &str) -> Error {
+    Error::aborted(format!("the data mover of VM {vm_name} sent an unexpected message"))
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use bellwether_proto::v1;
 use bellwether_types::size;
 
 use super::figures::Demand;
-use super::{check_owner_current, lock, wire_settings};
+use super::{check_owner_current, wire_settings};
 use crate::base::controller::Controller;
 use crate::base::pace::Changes;
 use crate::dr::outgoing::Outgoing;
@@ -32,7 +32,7 @@ pub struct Capacity {
 pub fn capacity(controller: &Controller, replication: &Replication) -> Option<Capacity> {
     let peer = replication.peer;
     let site_limit = controller.state().dr.sites.get(&peer).map_or(0, |site| site.bytes_per_s);
-    let measured = lock(&controller.part::<Outgoing>().line(peer)).measured_bytes_per_s;
+    let measured = controller.part::<Outgoing>().line(peer).lock().measured_bytes_per_s;
     let bounds = [
         (replication.settings.bytes_per_s, "the replication's bandwidth limit"),
         (site_limit, "the site's bandwidth limit"),

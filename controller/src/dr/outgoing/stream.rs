@@ -3,23 +3,25 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bellwether_core::Vm;
 use bellwether_core::dr::{DrChange, Replication};
 use bellwether_proto::v1;
 use bellwether_proto::v1::replica_frame::Kind;
+use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::sleep;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Status, Streaming};
 
 use super::figures::Line;
-use super::{Flow, handover, lock, points, switch, wire_settings};
+use super::{Flow, handover, points, switch, wire_settings};
 use crate::backup::mover::Input;
 use crate::base::controller::Controller;
+use crate::base::error::Error;
+use crate::base::rpc::Incoming;
 use crate::dr::link;
 use crate::dr::outgoing::Outgoing;
 
@@ -60,7 +62,7 @@ pub struct Stream {
 pub async fn run(
     controller: &Arc<Controller>,
     replication: &Replication,
-) -> Result<DrChange, Status> {
+) -> Result<DrChange, Error> {
     let (frames, queue) = mpsc::channel(QUEUED_FRAMES_MAX);
     let opened_ms = controller.clock.now_ms();
     let stream = Stream {
@@ -105,7 +107,7 @@ impl Stream {
     async fn open(
         &self,
         queue: mpsc::Receiver<v1::ReplicaFrame>,
-    ) -> Result<(Streaming<v1::ReplicaFrame>, Vec<v1::FileBase>), Status> {
+    ) -> Result<(Incoming<v1::ReplicaFrame>, Vec<v1::FileBase>), Error> {
         let replication = &self.replication;
         let open = v1::StreamOpen {
             id: replication.id.clone(),
@@ -118,7 +120,8 @@ impl Stream {
         self.send(Kind::Open(open)).await?;
         let mut client = link::bulk(&self.controller, replication.peer).await?;
         let replies = client.replicate(ReceiverStream::new(queue)).await;
-        let mut replies = replies.map_err(|status| self.failed(&status))?.into_inner();
+        let mut replies =
+            Incoming::from(replies.map_err(|status| self.failed(&status.into()))?.into_inner());
         let Some(Kind::Base(base)) = self.receive(&mut replies).await? else {
             return Err(self.confused());
         };
@@ -146,7 +149,7 @@ impl Stream {
         &self,
         (last, last_us): (&v1::FilesSent, u64),
         sent: &v1::FilesSent,
-    ) -> Result<(), Status> {
+    ) -> Result<(), Error> {
         if sent.direct_failed {
             self.flow.figures().relayed_until_ms = self.now_ms() + RELAYED_MS;
         }
@@ -161,22 +164,22 @@ impl Stream {
             self.controller.clock.now_us(),
             sent.direct_wait_us.saturating_sub(last.direct_wait_us),
         );
-        lock(&self.line).note(
+        self.line.lock().note(
             if waited_us > now_us.saturating_sub(last_us) / 2 { last_us } else { now_us },
             now_us,
             bytes,
         );
         if !sent.complete && self.is_limited() {
-            return Err(Status::aborted("the point is repeated under the new bandwidth limit"));
+            return Err(Error::aborted("the point is repeated under the new bandwidth limit"));
         }
         Ok(())
     }
 
-    pub fn check_encryption(&self, vm: &Vm) -> Result<(), Status> {
+    pub fn check_encryption(&self, vm: &Vm) -> Result<(), Error> {
         if !vm.has_encrypted_disk() || self.keeps_encryption.load(Ordering::Relaxed) {
             return Ok(());
         }
-        Err(Status::failed_precondition(format!(
+        Err(Error::refused(format!(
             "the other site has an earlier release, and would store the encrypted VM {} as plaintext; upgrade it",
             vm.spec.name
         )))
@@ -184,9 +187,9 @@ impl Stream {
 
     async fn receive(
         &self,
-        replies: &mut Streaming<v1::ReplicaFrame>,
-    ) -> Result<Option<Kind>, Status> {
-        let frame = replies.message().await.map_err(|status| self.failed(&status))?;
+        replies: &mut Incoming<v1::ReplicaFrame>,
+    ) -> Result<Option<Kind>, Error> {
+        let frame = replies.message().await.map_err(|error| self.failed(&error))?;
         let frame = frame.ok_or_else(|| self.broken("closed the replication stream"))?;
         self.count(frame.encoded_len() as u64);
         Ok(frame.kind)
@@ -194,11 +197,11 @@ impl Stream {
 
     /// Dispatches the receiver's replies. It ends at the `committed` frame of a final point, after which the receiver
     /// closes the stream.
-    async fn read(&self, mut replies: Streaming<v1::ReplicaFrame>) -> Result<(), Status> {
+    async fn read(&self, mut replies: Incoming<v1::ReplicaFrame>) -> Result<(), Error> {
         loop {
             match self.receive(&mut replies).await? {
                 Some(Kind::Hashes(hashes)) => {
-                    let route = lock(&self.routes).get(&hashes.vm_id).cloned();
+                    let route = self.routes.lock().get(&hashes.vm_id).cloned();
                     let route = route.ok_or_else(|| self.confused())?;
                     let kind = Some(input(Kind::Hashes(hashes)));
                     let _explained_by_the_output = route.send(v1::MoverInput { kind }).await;
@@ -212,7 +215,7 @@ impl Stream {
                     );
                 }
                 Some(Kind::Committed(_)) => {
-                    let awaited = lock(&self.awaited).take();
+                    let awaited = self.awaited.lock().take();
                     let (waiter, is_final) = awaited.ok_or_else(|| self.confused())?;
                     let _ends_with_the_stream = waiter.send(());
                     if is_final {
@@ -227,7 +230,7 @@ impl Stream {
     }
 
     /// Sends a frame, within the bandwidth limits of the replication and of the site.
-    pub async fn send(&self, kind: Kind) -> Result<(), Status> {
+    pub async fn send(&self, kind: Kind) -> Result<(), Error> {
         let frame = v1::ReplicaFrame { kind: Some(kind) };
         let (bytes, clock) = (frame.encoded_len() as u64, &self.controller.clock);
         let limit = self.replication.settings.bytes_per_s;
@@ -235,22 +238,22 @@ impl Stream {
         self.pause(wait_us).await;
         let peer = self.replication.peer;
         let limit = self.controller.state().dr.sites.get(&peer).map_or(0, |site| site.bytes_per_s);
-        let wait_us = lock(&self.line).pace.reserve(clock.now_us(), bytes, limit);
+        let wait_us = self.line.lock().pace.reserve(clock.now_us(), bytes, limit);
         self.pause(wait_us).await;
         let ready_us = clock.now_us();
         if self.frames.send(frame).await.is_err() {
             sleep(REASON_WAIT).await;
             return Err(self.broken("closed the replication stream"));
         }
-        lock(&self.line).note(ready_us, clock.now_us(), bytes);
+        self.line.lock().note(ready_us, clock.now_us(), bytes);
         self.count(bytes);
         Ok(())
     }
 
     /// Sends the `end` frame of a point, and waits until the replica has committed the point.
-    pub async fn commit(&self, age_ms: u64, is_final: bool) -> Result<(), Status> {
+    pub async fn commit(&self, age_ms: u64, is_final: bool) -> Result<(), Error> {
         let (waiter, committed) = oneshot::channel();
-        *lock(&self.awaited) = Some((waiter, is_final));
+        *self.awaited.lock() = Some((waiter, is_final));
         self.send(Kind::End(v1::PointEnd { age_ms, at_ms: 0 })).await?;
         committed.await.map_err(|_| self.confused())
     }
@@ -282,8 +285,8 @@ impl Stream {
     pub async fn unless_stalled<T>(
         &self,
         limit_s: u64,
-        work: impl Future<Output = Result<T, Status>>,
-    ) -> Result<T, Status> {
+        work: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
         let stalled = async {
             sleep(Duration::from_secs(limit_s)).await;
             while self.silence_ms() < limit_s * 1_000 {
@@ -292,7 +295,7 @@ impl Stream {
         };
         tokio::select! {
             result = work => result,
-            () = stalled => Err(Status::aborted(format!(
+            () = stalled => Err(Error::aborted(format!(
                 "a point has made no progress for {limit_s} s; check the storage at both sites"
             ))),
         }
@@ -300,26 +303,26 @@ impl Stream {
 
     /// Waits until the link to the other site is lost. The stream's own connection would take a minute to notice the
     /// loss. During that time, a point that is still being read would slow the guests.
-    async fn link_lost(&self) -> Status {
+    async fn link_lost(&self) -> Error {
         loop {
             sleep(CHECK_INTERVAL).await;
             let contact = link::contact(&self.controller, self.replication.peer);
             if !contact.reachable && self.silence_ms() >= SILENCE_MS_MAX {
-                return self.failed(&Status::unavailable("it does not answer"));
+                return self.failed(&Error::unavailable("it does not answer"));
             }
         }
     }
 
-    fn failed(&self, status: &Status) -> Status {
-        link::failed(&self.controller, self.replication.peer, status)
+    fn failed(&self, error: &Error) -> Error {
+        link::failed(&self.controller, self.replication.peer, error)
     }
 
-    fn broken(&self, how: &str) -> Status {
+    fn broken(&self, how: &str) -> Error {
         let site = self.controller.state().site_name(self.replication.peer);
-        Status::aborted(format!("site {site} {how}"))
+        Error::aborted(format!("site {site} {how}"))
     }
 
-    fn confused(&self) -> Status {
+    fn confused(&self) -> Error {
         self.broken("sent an unexpected frame; check that both sites run the same release")
     }
 }

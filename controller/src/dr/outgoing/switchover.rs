@@ -10,7 +10,6 @@ use bellwether_core::tasks::work::{Operation, Target};
 use bellwether_failpoint as failpoint;
 use bellwether_proto::v1;
 use tokio::time::{Instant, sleep, timeout};
-use tonic::Status;
 
 use super::sender::describe_memory;
 use super::status::problem;
@@ -19,6 +18,7 @@ use super::{CALL_TIMEOUT, generation};
 use crate::base::agents::{is_unknown, within};
 use crate::base::commit::{Leading, until};
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 use crate::dr::incoming::cannot_keep_changes;
 use crate::dr::outgoing::Outgoing;
 use crate::dr::readiness::{has_policies_at_peer, lost_at_release_0_2};
@@ -36,7 +36,7 @@ pub async fn switchover(
     task: &Task,
     replication: &Replication,
     cold: bool,
-) -> Result<v1::RecoveryReport, Status> {
+) -> Result<v1::RecoveryReport, Error> {
     let (controller, by, progress) = (&task.controller, task.by.as_str(), &task.progress);
     let generation = task.once("generation", replication.generation).await?;
     if task.is_resumed
@@ -79,7 +79,7 @@ pub async fn switchover(
 }
 
 /// Waits until no switchover of this replication is under way or about to begin.
-pub async fn await_switchover(controller: &Controller, id: &str) -> Result<(), Status> {
+pub async fn await_switchover(controller: &Controller, id: &str) -> Result<(), Error> {
     let target = Target::Replication(id.to_owned());
     let running = Running::of(controller)
         .find(|work| work.operation == Operation::Switchover && work.targets.contains(&target));
@@ -97,7 +97,7 @@ async fn finish_for_last_leader(
     task: &Task,
     id: &str,
     generation: u64,
-) -> Result<Option<v1::RecoveryReport>, Status> {
+) -> Result<Option<v1::RecoveryReport>, Error> {
     let controller = &task.controller;
     task.progress.step("waiting for the outcome of the last leader's attempt");
     let moved = steps::await_last_attempt(&Leading::of(controller), id, generation).await?;
@@ -111,14 +111,14 @@ async fn await_running(
     replication: &Replication,
     generation: u64,
     progress: &Progress,
-) -> Result<(), Status> {
+) -> Result<(), Error> {
     let site = controller.state().site_name(replication.peer);
     progress.step(format!("waiting for site {site}"));
-    await_arrival(controller, replication, generation).await.map_err(|status| {
-        Status::failed_precondition(format!(
+    await_arrival(controller, replication, generation).await.map_err(|error| {
+        Error::refused(format!(
             "site {site} owns {} now, but has not reported it running: {}; see `bell vm list` there",
             replication.name,
-            status.message()
+            error.message()
         ))
     })
 }
@@ -134,20 +134,20 @@ async fn await_point(
     task: &Task,
     id: &str,
     cold: bool,
-) -> Result<(Replication, Vec<v1::ReplicaVm>), Status> {
+) -> Result<(Replication, Vec<v1::ReplicaVm>), Error> {
     let (controller, progress) = (&task.controller, &task.progress);
     let (asked_ms, mut unhindered) = (controller.clock.now_ms(), Instant::now());
     loop {
         let replication = find(controller, id)?;
         if let Some(why) = steps::refusal(&controller.state(), &replication, cold) {
-            return Err(Status::failed_precondition(why));
+            return Err(Error::refused(why));
         }
         let flow = controller.part::<Outgoing>().flow(&replication);
         if let Some(why) =
             task.awaited().map(|it| it.text).or_else(|| blocker(controller, &replication))
         {
             if unhindered.elapsed() >= BLOCKED_WAIT_MAX {
-                return Err(Status::failed_precondition(why));
+                return Err(Error::refused(why));
             }
             progress.step(format!("waiting: {why}"));
         } else {
@@ -175,7 +175,7 @@ async fn check_arrival(
     replication: &Replication,
     mut vms: Vec<v1::ReplicaVm>,
     cold: bool,
-) -> Result<(), Status> {
+) -> Result<(), Error> {
     let mut with_changes = None;
     for described in vms.iter_mut().filter(|_| !cold) {
         if let Some(vm) = controller.state().find_vm(&described.vm_id) {
@@ -194,12 +194,12 @@ async fn check_arrival(
     if let Some(loss) = loss
         && link::is_release_0_2(controller, replication.peer).await?
     {
-        return Err(Status::failed_precondition(loss));
+        return Err(Error::refused(loss));
     }
     let request = v1::CheckArrivalRequest { of: Some(generation(replication)), vms, cold };
     let mut client = link::client(controller, replication.peer).await?;
     let reply = client.check_arrival(within(CALL_TIMEOUT, request)).await;
-    reply.map(drop).map_err(|status| link::failed(controller, replication.peer, &status))
+    reply.map(drop).map_err(|status| link::failed(controller, replication.peer, &status.into()))
 }
 
 /// Reports the progress of a switchover that has begun. Returns only in one case, with an error: this site has
@@ -209,7 +209,7 @@ async fn watch(
     replication: &Replication,
     switch: &Switch,
     progress: &Progress,
-) -> Status {
+) -> Error {
     controller.part::<Outgoing>().flow(replication).wake.notify_one();
     let (id, name) = (&replication.id, &replication.name);
     let site = controller.state().site_name(replication.peer);
@@ -224,7 +224,7 @@ async fn watch(
         if let Some(why) = problem(controller, replication) {
             let text = format!("{why}; {}", stranded(name, &site));
             if surrendered.elapsed() >= BLOCKED_WAIT_MAX {
-                return Status::deadline_exceeded(text);
+                return Error::timed_out(text);
             }
             progress.step(text);
         }
@@ -250,17 +250,17 @@ async fn await_arrival(
     controller: &Arc<Controller>,
     replication: &Replication,
     generation: u64,
-) -> Result<(), Status> {
+) -> Result<(), Error> {
     let (peer, mut first_failure) = (replication.peer, None);
     loop {
         let request = v1::Generation { id: replication.id.clone(), generation };
         let failure = match link::client(controller, peer).await {
-            Ok(mut client) => match client.await_arrival(request).await {
+            Ok(mut client) => match client.await_arrival(request).await.map_err(Error::from) {
                 Ok(_) => return Ok(()),
-                Err(status) if is_unknown(status.code()) => link::failed(controller, peer, &status),
-                Err(status) => return Err(link::failed(controller, peer, &status)),
+                Err(error) if is_unknown(error.kind()) => link::failed(controller, peer, &error),
+                Err(error) => return Err(link::failed(controller, peer, &error)),
             },
-            Err(status) => status,
+            Err(error) => error,
         };
         if first_failure.get_or_insert_with(Instant::now).elapsed() >= BLOCKED_WAIT_MAX {
             return Err(failure);

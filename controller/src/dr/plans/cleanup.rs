@@ -14,15 +14,16 @@ use bellwether_proto::v1;
 use bellwether_types::VmId;
 use futures::future::join_all;
 use tokio::time::timeout;
-use tonic::{Code, Status};
 
 use super::isolation::ORIGINAL_TAG;
 use crate::base::commit::commit;
 use crate::base::controller::Controller;
+use crate::base::error::{Error, ErrorKind};
 use crate::base::{commit, files};
 use crate::dr;
 use crate::dr::plans::Runs;
-use crate::scope::handler::AdminApi;
+use crate::network::service::delete_network;
+use crate::scope::Requester;
 
 const BY_TEST: &str = "a recovery test";
 pub const ORIGINAL_ARRIVES: &str =
@@ -70,14 +71,14 @@ pub fn why_over(state: &State, test: &Test, is_claimed: bool, now_ms: u64) -> Op
 }
 
 /// Removes a test failover. A task that is still working on it fails with the reason `why`.
-pub async fn end_test(controller: &Arc<Controller>, name: &str, why: &str) -> Result<(), Status> {
+pub async fn end_test(controller: &Arc<Controller>, name: &str, why: &str) -> Result<(), Error> {
     let _claim = controller.part::<Runs>().take_over(name, why).await;
     remove(controller, name).await
 }
 
 /// Removes a test failover, with its VMs, volumes and networks. The caller must have exclusive access to the test, by
 /// holding its `Claim` guard. If the removal fails, the test stays recorded as expired, so the leader tries again.
-pub async fn remove(controller: &Arc<Controller>, name: &str) -> Result<(), Status> {
+pub async fn remove(controller: &Arc<Controller>, name: &str) -> Result<(), Error> {
     let test = controller.state().dr.tests.get(name).cloned();
     let Some(test) = test else { return Ok(()) };
     // This commit is also a barrier. It is ordered after anything that a cancelled request proposed, so afterwards the
@@ -85,14 +86,15 @@ pub async fn remove(controller: &Arc<Controller>, name: &str) -> Result<(), Stat
     let expired = Test { expires_at: controller.clock.now_ms(), keep_ms: None, ..test.clone() };
     dr::change(controller, DrChange::SetTest { name: name.into(), test: expired }).await?;
     let deletions = Vec::from_iter(test.vms.iter().map(|id| delete_vm(controller, *id)));
-    join_all(deletions).await.into_iter().collect::<Result<(), Status>>()?;
+    join_all(deletions).await.into_iter().collect::<Result<(), Error>>()?;
     let volumes = volumes_of(&controller.state(), name);
     for path in volumes {
         unless_in_use(name, files::delete_volume(controller, &path).await)?;
     }
-    let api = AdminApi::new(Arc::clone(controller));
+    let cluster = Requester::cluster();
     for network in test.networks {
-        let deleted = api.delete_network(v1::NetworkRequest { name: network }).await;
+        let deleted =
+            delete_network(controller, &cluster, v1::NetworkRequest { name: network }).await;
         unless_in_use(name, deleted.map(drop))?;
     }
     dr::change(controller, DrChange::EndTest { name: name.into() }).await.map(drop)
@@ -106,11 +108,11 @@ fn volumes_of(state: &State, test: &str) -> Vec<String> {
 
 /// Ignores the error if a disk or network could not be deleted because it is in use. An operator has given it to
 /// another VM, so it must stay.
-fn unless_in_use(test: &str, deleted: Result<(), Status>) -> Result<(), Status> {
+fn unless_in_use(test: &str, deleted: Result<(), Error>) -> Result<(), Error> {
     match deleted {
-        Err(status) if status.code() == Code::NotFound => Ok(()),
-        Err(status) if status.code() == Code::FailedPrecondition => {
-            tracing::warn!(test, why = status.message(), "a part of a recovery test is kept");
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        Err(error) if error.kind() == ErrorKind::Refused => {
+            tracing::warn!(test, why = error.message(), "a part of a recovery test is kept");
             Ok(())
         }
         deleted => deleted,
@@ -130,24 +132,24 @@ fn next_removal(state: &State, id: VmId) -> Option<Change> {
     })
 }
 
-async fn delete_vm(controller: &Controller, id: VmId) -> Result<(), Status> {
+async fn delete_vm(controller: &Controller, id: VmId) -> Result<(), Error> {
     for _ in 0..REQUESTS_MAX {
         let Some(change) = next_removal(&controller.state(), id) else { return Ok(()) };
         let task_of = |state: &State| state.vms.get(&id).and_then(|vm| vm.task);
         let was_busy = task_of(&controller.state()).is_some();
         let begun = commit(controller, change).await;
         let is_busy = was_busy || task_of(&controller.state()).is_some();
-        if let Err(status) = begun
+        if let Err(error) = begun
             && !is_busy
-            && status.code() != Code::NotFound
+            && error.kind() != ErrorKind::NotFound
         {
-            return Err(status);
+            return Err(error);
         }
         let idle = commit::until(controller, |state| task_of(state).is_none().then_some(()));
         timeout(TASK_WAIT_MAX, idle).await.unwrap_or(Ok(()))?;
     }
     let name = controller.state().vm_name(id);
-    Err(Status::failed_precondition(format!(
+    Err(Error::refused(format!(
         "VM {name} is still being stopped or deleted; see `bell task list`"
     )))
 }

@@ -1,6 +1,7 @@
 //! A test failover: creates copies of recovery points, and starts them.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use bellwether_core::command::Change;
 use bellwether_core::dr::{DrChange, Replication, Test};
@@ -13,7 +14,6 @@ use bellwether_types::encryption::KeyId;
 use futures::future::try_join_all;
 use prost::Message;
 use tokio::sync::Semaphore;
-use tonic::Status;
 
 use super::cleanup;
 use super::isolation::{self, Networks, Port, TestNetwork};
@@ -21,11 +21,15 @@ use super::run::{Recovered, Run, about};
 use crate::backup::mover::{Job, Output};
 use crate::backup::record::{INITRD, KERNEL};
 use crate::base::commit::refusal;
+use crate::base::controller::Controller;
+use crate::base::error::Error;
 use crate::dr::jobs;
 use crate::dr::plans::Runs;
-use crate::scope::handler::AdminApi;
+use crate::network::service::create_network;
+use crate::scope::Requester;
 use crate::storage::new_volumes::{self, Keying, NewVolumes};
 use crate::tasks::Step;
+use crate::vms::provision::commit_provision;
 
 /// How many recovery points a test failover copies at once.
 const COPY_JOBS_MAX: usize = 4;
@@ -55,7 +59,7 @@ struct DraftVm {
 }
 
 impl Run<'_> {
-    pub(super) async fn test(&mut self, keep_s: u64, dry_run: bool) -> Result<(), Status> {
+    pub(super) async fn test(&mut self, keep_s: u64, dry_run: bool) -> Result<(), Error> {
         let (task, name) = (self.task, self.test_name());
         if dry_run {
             return self.draft(&name).await.map(drop);
@@ -63,7 +67,7 @@ impl Run<'_> {
         let mut claim = self.controller.part::<Runs>().take_over(&name, "its task continues").await;
         let result = tokio::select! {
             result = task.unless_cancelled(self.carry_out(&name, keep_s)) => result,
-            why = claim.stopped() => Err(Status::aborted(why)),
+            why = claim.stopped() => Err(Error::aborted(why)),
         };
         if result.is_ok() && keep_s > 0 {
             self.report.test = name;
@@ -72,10 +76,10 @@ impl Run<'_> {
         // Remove the test only if this task recorded it. Otherwise a test of that name belongs to another task.
         if task.recall::<()>(RECORDED_STEP).is_some() {
             self.progress.step("removing the copies");
-            if let Err(status) = cleanup::remove(self.controller, &name).await {
+            if let Err(error) = cleanup::remove(self.controller, &name).await {
                 self.report.notes.push(format!(
                     "{name} is not removed yet: {}; the cluster retries",
-                    status.message()
+                    error.message()
                 ));
             }
         }
@@ -84,10 +88,10 @@ impl Run<'_> {
 
     /// Chooses the recovery points for a test failover, and checks that the copies of their VMs can be created. Changes
     /// nothing in the cluster.
-    async fn draft(&mut self, test: &str) -> Result<Draft, Status> {
+    async fn draft(&mut self, test: &str) -> Result<Draft, Error> {
         let replications = Vec::from_iter(self.resolved.replications.values().cloned());
         if let Some(owned) = replications.iter().find(|it| it.owns() && self.choice.number == 0) {
-            return Err(Status::failed_precondition(format!(
+            return Err(Error::refused(format!(
                 "this site owns {}; run the test at site {}, which has its replica",
                 owned.name,
                 self.controller.state().site_name(owned.peer)
@@ -116,7 +120,7 @@ impl Run<'_> {
                 }
                 let record = v1::BackedUpVm::decode(source.stored.description.as_slice());
                 let record = record.map_err(|error| {
-                    about(&original.spec.name, &Status::failed_precondition(error.to_string()))
+                    about(&original.spec.name, &Error::refused(error.to_string()))
                 })?;
                 let ports =
                     draft.networks.connect(test, replication.peer, original, &record.networks);
@@ -129,7 +133,7 @@ impl Run<'_> {
         Ok(draft)
     }
 
-    async fn carry_out(&mut self, name: &str, keep_s: u64) -> Result<(), Status> {
+    async fn carry_out(&mut self, name: &str, keep_s: u64) -> Result<(), Error> {
         let (controller, task) = (self.controller, self.task);
         if let Some(report) = task.recall(PASSED_STEP) {
             self.report = report;
@@ -137,17 +141,17 @@ impl Run<'_> {
         }
         let draft = &self.draft(name).await?;
         let test = self.record_test(name, draft).await?;
-        let api = AdminApi::new(controller.clone());
+        let cluster = Requester::cluster();
         for network in draft.networks.all() {
             if task.is_resumed && controller.state().network(&network.name).is_ok() {
                 continue;
             }
             self.progress.step(format!("creating network {}", network.name));
-            create_network(&api, network).await?;
+            create_test_network(controller, &cluster, network).await?;
         }
         let (slots, mut jobs) = (Semaphore::new(COPY_JOBS_MAX), Vec::new());
         for (turn, group) in draft.groups.iter().enumerate() {
-            jobs.push(self.copy_group(&api, name, (turn, group), &slots));
+            jobs.push(self.copy_group(name, (turn, group), &slots));
         }
         let notes = try_join_all(jobs).await?;
         self.report.notes.extend(notes.into_iter().flatten());
@@ -172,7 +176,7 @@ impl Run<'_> {
 
     /// Records what the test is going to create. Also records the chosen points, so that the next leader uses the same
     /// ones.
-    async fn record_test(&self, name: &str, draft: &Draft) -> Result<Test, Status> {
+    async fn record_test(&self, name: &str, draft: &Draft) -> Result<Test, Error> {
         for Group { replication, point, .. } in &draft.groups {
             self.task.once(&format!("point of {}", replication.id), point.number).await?;
         }
@@ -186,10 +190,10 @@ impl Run<'_> {
             let is_intact = self.controller.state().dr.tests.get(name) == Some(&test);
             return is_intact
                 .then_some(test)
-                .ok_or_else(|| Status::aborted(format!("{name} was ended or changed")));
+                .ok_or_else(|| Error::aborted(format!("{name} was ended or changed")));
         }
         if !is_unused(&self.controller.state(), name, &test) {
-            return Err(Status::aborted(format!("{name} is in use; try again")));
+            return Err(Error::aborted(format!("{name} is in use; try again")));
         }
         let change = Change::Dr(DrChange::SetTest { name: name.into(), test: test.clone() });
         self.task.commit(Step::new(RECORDED_STEP, &()), change).await.map(|_| test)
@@ -199,11 +203,10 @@ impl Run<'_> {
     /// could not be kept. After a failure, the test's clean-up removes whatever was created.
     async fn copy_group(
         &self,
-        api: &AdminApi,
         test: &str,
         (turn, group): (usize, &Group),
         slots: &Semaphore,
-    ) -> Result<Vec<String>, Status> {
+    ) -> Result<Vec<String>, Error> {
         let _slot = slots.acquire().await;
         let (controller, replication) = (self.controller, &group.replication);
         let (mut targets, mut written) = (BTreeMap::new(), Vec::new());
@@ -237,13 +240,14 @@ impl Run<'_> {
                 .task
                 .despite_last_leader(|| self.copy_point(turn, group, targets.clone()))
                 .await;
-            copied.map_err(|status| about(&replication.name, &status))?;
+            copied.map_err(|error| about(&replication.name, &error))?;
             self.task.note(Step::new(step, &())).await?;
         }
         let (_naming, mut notes) = (controller.part::<Runs>().naming.lock().await, Vec::new());
         for (vm, new, paths) in written {
             let (copy, changes) = self.complete(test, replication, vm, &paths)?;
-            api.commit_provision(copy, &new, None, Step::new(created_step(vm), &())).await?;
+            commit_provision(controller, copy, &new, None, Step::new(created_step(vm), &()))
+                .await?;
             notes.extend(changes);
         }
         Ok(notes)
@@ -254,7 +258,7 @@ impl Run<'_> {
         turn: usize,
         group: &Group,
         targets: BTreeMap<String, v1::FileRef>,
-    ) -> Result<(), Status> {
+    ) -> Result<(), Error> {
         let step = format!("copying the recovery point of {}", group.replication.name);
         self.progress.step(step.as_str());
         let replica = Some(jobs::replica_ref(&self.controller.state(), &group.replication)?);
@@ -275,7 +279,7 @@ impl Run<'_> {
         replication: &Replication,
         vm: &DraftVm,
         paths: &BTreeMap<String, String>,
-    ) -> Result<(Vm, Vec<String>), Status> {
+    ) -> Result<(Vm, Vec<String>), Error> {
         let original = self.recovered(replication, vm.source.stored.clone(), paths)?.vm;
         let state = self.controller.state();
         let mut copy = isolation::bare_copy(&state, &original, vm.id, test);
@@ -307,7 +311,11 @@ fn kind_of(record: &v1::BackedUpVm, file: &str) -> VolumeKind {
 
 /// Creates an isolated test network. The network gets the guests' own subnet, unless a network or a host of this site
 /// already uses that subnet.
-async fn create_network(api: &AdminApi, network: &TestNetwork) -> Result<(), Status> {
+async fn create_test_network(
+    controller: &Arc<Controller>,
+    requester: &Requester,
+    network: &TestNetwork,
+) -> Result<(), Error> {
     let request = |subnet: String| v1::CreateNetworkRequest {
         name: network.name.clone(),
         kind: "isolated".into(),
@@ -315,10 +323,10 @@ async fn create_network(api: &AdminApi, network: &TestNetwork) -> Result<(), Sta
         ..Default::default()
     };
     if let Some(subnet) = network.subnet()
-        && api.create_network(request(subnet)).await.is_ok()
+        && create_network(controller, requester, request(subnet)).await.is_ok()
     {
         return Ok(());
     }
-    let created = api.create_network(request(String::new())).await;
-    created.map(drop).map_err(|status| about("cannot create the test's network", &status))
+    let created = create_network(controller, requester, request(String::new())).await;
+    created.map(drop).map_err(|error| about("cannot create the test's network", &error))
 }

@@ -13,11 +13,11 @@ use bellwether_types::VmId;
 use bellwether_types::network::Cidr;
 use bellwether_types::text::excerpt;
 use prost::Message;
-use tonic::Status;
 
 use super::gate::Gate;
 use crate::backup::schedule;
 use crate::base::commit::refusal;
+use crate::base::error::Error;
 
 const TIERS_MAX: usize = 20;
 const VMS_MAX: usize = 500;
@@ -31,7 +31,7 @@ pub struct Resolved {
     pub members: Vec<Member>,
     pub replications: BTreeMap<ReplicationId, Replication>,
     /// The entries that match no replicated VM, each with its tier and the reason. A run skips them.
-    pub missing: Vec<(String, usize, Status)>,
+    pub missing: Vec<(String, usize, Error)>,
     /// VMs of the plan's consistency groups that the plan does not list, each with its group. These VMs are also in
     /// `members`.
     pub unlisted: Vec<(String, String)>,
@@ -85,22 +85,22 @@ impl Resolved {
     }
 }
 
-pub fn find<'a>(state: &'a State, name: &str) -> Result<&'a Plan, Status> {
+pub fn find<'a>(state: &'a State, name: &str) -> Result<&'a Plan, Error> {
     state.dr.plans.get(name).ok_or_else(|| {
         let name = excerpt(name);
-        Status::not_found(format!("there is no recovery plan `{name}`; see `bell dr plan list`"))
+        Error::not_found(format!("there is no recovery plan `{name}`; see `bell dr plan list`"))
     })
 }
 
-pub fn decode(stored: &Plan) -> Result<v1::RecoveryPlan, Status> {
+pub fn decode(stored: &Plan) -> Result<v1::RecoveryPlan, Error> {
     v1::RecoveryPlan::decode(stored.definition.as_slice()).map_err(|error| {
-        Status::failed_precondition(format!("cannot read a recovery plan: {error}; set it again"))
+        Error::refused(format!("cannot read a recovery plan: {error}; set it again"))
     })
 }
 
 /// Decodes a plan, and updates its VM names to the current ones. If no name identifies a VM any more, its ID is shown
 /// instead.
-pub fn current(state: &State, stored: &Plan) -> Result<v1::RecoveryPlan, Status> {
+pub fn current(state: &State, stored: &Plan) -> Result<v1::RecoveryPlan, Error> {
     let mut plan = decode(stored)?;
     for typed in plan.tiers.iter_mut().flat_map(|tier| &mut tier.vms) {
         if let Some(id) = stored.vms.get(typed.as_str()) {
@@ -159,7 +159,7 @@ pub fn normalized(mut plan: v1::RecoveryPlan) -> v1::RecoveryPlan {
     v1::RecoveryPlan { next_drill_ms: 0, ..plan }
 }
 
-pub fn check_schedule(plan: &v1::RecoveryPlan, now_ms: u64) -> Result<(), Status> {
+pub fn check_schedule(plan: &v1::RecoveryPlan, now_ms: u64) -> Result<(), Error> {
     let zone = schedule::time_zone(&plan.time_zone)?;
     match plan.drill_schedule.as_str() {
         "" => Ok(()),
@@ -168,7 +168,7 @@ pub fn check_schedule(plan: &v1::RecoveryPlan, now_ms: u64) -> Result<(), Status
 }
 
 /// Validates everything in a new plan except its schedule.
-pub fn check(state: &State, plan: &v1::RecoveryPlan) -> Result<(), Status> {
+pub fn check(state: &State, plan: &v1::RecoveryPlan) -> Result<(), Error> {
     let resolved = resolve(state, plan)?;
     if let Some((.., status)) = resolved.missing.first() {
         return Err(status.clone());
@@ -188,7 +188,7 @@ pub fn check(state: &State, plan: &v1::RecoveryPlan) -> Result<(), Status> {
 
 /// Resolves the VM names of a plan. A name that no longer resolves, because its VM was changed or removed since the
 /// plan was set, is listed in `missing`. The other VMs are still resolved.
-pub fn resolve(state: &State, plan: &v1::RecoveryPlan) -> Result<Resolved, Status> {
+pub fn resolve(state: &State, plan: &v1::RecoveryPlan) -> Result<Resolved, Error> {
     check_name("recovery plan", &plan.name).map_err(refusal)?;
     check_size(plan)?;
     let mut resolved = Resolved::default();
@@ -205,8 +205,8 @@ pub fn resolve(state: &State, plan: &v1::RecoveryPlan) -> Result<Resolved, Statu
         for given in &tier.vms {
             let (replication, id) = match find_vm(state, given) {
                 Ok(found) => found,
-                Err(status) => {
-                    resolved.missing.push((given.clone(), index, status));
+                Err(error) => {
+                    resolved.missing.push((given.clone(), index, error));
                     continue;
                 }
             };
@@ -226,11 +226,11 @@ pub fn resolve(state: &State, plan: &v1::RecoveryPlan) -> Result<Resolved, Statu
     Ok(resolved)
 }
 
-fn invalid<T>(text: String) -> Result<T, Status> {
-    Err(Status::invalid_argument(text))
+fn invalid<T>(text: String) -> Result<T, Error> {
+    Err(Error::invalid(text))
 }
 
-fn check_size(plan: &v1::RecoveryPlan) -> Result<(), Status> {
+fn check_size(plan: &v1::RecoveryPlan) -> Result<(), Error> {
     if plan.tiers.is_empty() {
         return invalid("the plan has no tiers; give at least one, with its VMs".into());
     }
@@ -249,7 +249,7 @@ fn check_size(plan: &v1::RecoveryPlan) -> Result<(), Status> {
 }
 
 /// Finds a replicated VM that a failover would take over, and its replication.
-fn find_vm<'a>(state: &'a State, given: &str) -> Result<(&'a Replication, VmId), Status> {
+fn find_vm<'a>(state: &'a State, given: &str) -> Result<(&'a Replication, VmId), Error> {
     let (replication, id) = state.find_replicated_vm(given).map_err(refusal)?;
     // It is about to be missing, and a run must not depend on how far the removal has come.
     if matches!(replication.role, Role::Removing { .. }) {
@@ -257,12 +257,12 @@ fn find_vm<'a>(state: &'a State, given: &str) -> Result<(&'a Replication, VmId),
             "the replication of VM `{}` has ended; remove it from the plan",
             excerpt(given)
         );
-        return Err(Status::failed_precondition(text));
+        return Err(Error::refused(text));
     }
     if replication.joining.contains(&id) {
         let text =
             format!("the first copy of VM `{}` is not complete; wait for that", excerpt(given));
-        return Err(Status::failed_precondition(text));
+        return Err(Error::refused(text));
     }
     Ok((replication, id))
 }
@@ -271,7 +271,7 @@ fn check_addresses(
     state: &State,
     plan: &v1::RecoveryPlan,
     members: &[Member],
-) -> Result<(), Status> {
+) -> Result<(), Error> {
     let mut users = BTreeMap::new();
     for (vm, text) in &plan.addresses {
         if members.iter().filter(|it| it.name == *vm).count() != 1 {
@@ -282,7 +282,7 @@ fn check_addresses(
             ));
         }
         let address = text.parse::<Cidr>().map(Cidr::address);
-        let address = address.map_err(|why| Status::invalid_argument(format!("VM {vm}: {why}")))?;
+        let address = address.map_err(|why| Error::invalid(format!("VM {vm}: {why}")))?;
         if let IpAddr::V4(address) = address
             && let Some(network) = reserving(state, address)
         {

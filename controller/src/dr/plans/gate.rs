@@ -10,10 +10,10 @@ use bellwether_proto::v1;
 use bellwether_types::text::excerpt;
 use bellwether_types::{Epoch, TaskId, VmId};
 use tokio::time::{Instant, timeout};
-use tonic::Status;
 
 use crate::base::commit::{commit, refusal};
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 
 const TIMEOUT_S_DEFAULT: u64 = 300;
 const TIMEOUT_S_MAX: u64 = 86_400;
@@ -42,7 +42,7 @@ enum GateResult {
 }
 
 impl Gate {
-    pub fn parse(text: &str, timeout_s: u64) -> Result<Self, Status> {
+    pub fn parse(text: &str, timeout_s: u64) -> Result<Self, Error> {
         let condition = match (text, text.split_once('=')) {
             ("" | "started", _) => Condition::Started,
             ("heartbeat", _) => Condition::Heartbeat,
@@ -54,7 +54,7 @@ impl Gate {
                 Condition::Value(key.into(), value.into())
             }
             _ => {
-                return Err(Status::invalid_argument(format!(
+                return Err(Error::invalid(format!(
                     "`{}` is not a gate; give started, heartbeat or KEY=VALUE",
                     excerpt(text)
                 )));
@@ -63,7 +63,7 @@ impl Gate {
         match timeout_s {
             0 => Ok(Self { condition, timeout_s: TIMEOUT_S_DEFAULT }),
             1..=TIMEOUT_S_MAX => Ok(Self { condition, timeout_s }),
-            _ => Err(Status::invalid_argument("a gate's timeout can be at most a day")),
+            _ => Err(Error::invalid("a gate's timeout can be at most a day")),
         }
     }
 
@@ -73,22 +73,22 @@ impl Gate {
         controller: &Controller,
         id: VmId,
         start: Option<TaskId>,
-    ) -> Result<(), Status> {
+    ) -> Result<(), Error> {
         let (since, mut states) = (Instant::now(), controller.raft.watch_state());
         loop {
             let guest = controller.inventory.lock().guests.get(&id).cloned();
             let verdict = self.judge(&controller.state(), id, start, guest.as_ref());
             match verdict {
                 GateResult::Passed => return Ok(()),
-                GateResult::Failed(why) => return Err(Status::failed_precondition(why)),
+                GateResult::Failed(why) => return Err(Error::refused(why)),
                 GateResult::Waiting(why) if since.elapsed().as_secs() >= self.timeout_s => {
                     let text = format!("it did not pass its gate in {} s: {why}", self.timeout_s);
-                    return Err(Status::failed_precondition(text));
+                    return Err(Error::refused(text));
                 }
                 GateResult::Waiting(_) => {}
             }
             if matches!(timeout(GUEST_INTERVAL, states.changed()).await, Ok(Err(_))) {
-                return Err(Status::aborted("this controller is stopping"));
+                return Err(Error::aborted("this controller is stopping"));
             }
         }
     }
@@ -133,7 +133,7 @@ impl Gate {
 }
 
 /// Starts a VM unless the cluster already wants it to run, and returns the task.
-pub async fn start(controller: &Controller, vm: VmId, by: &str) -> Result<Option<TaskId>, Status> {
+pub async fn start(controller: &Controller, vm: VmId, by: &str) -> Result<Option<TaskId>, Error> {
     let kind = match controller.state().vms.get(&vm) {
         Some(vm) if vm.desired == Desired::Running && vm.halted.is_none() => return Ok(None),
         Some(vm) if matches!(vm.place, Place::Sealed { .. }) => TaskKind::Restore,

@@ -10,9 +10,9 @@ use bellwether_proto::v1;
 use bellwether_types::spec::NAME_LEN_MAX;
 use bellwether_types::vm::VmSpec;
 use bellwether_types::{ClusterId, Mac, VmId};
-use tonic::Status;
 
 use crate::base::commit::refusal;
+use crate::base::error::Error;
 
 /// The keys of the two tags on a test VM. They hold the name of the test, and the ID of the VM that was copied.
 pub const TEST_TAG: &str = "dr-test";
@@ -107,7 +107,7 @@ pub fn add_nics(
     copy: &mut Vm,
     original: &Vm,
     ports: &[Port],
-) -> Result<Vec<String>, Status> {
+) -> Result<Vec<String>, Error> {
     let (name, mut notes) = (copy.spec.name.clone(), Vec::new());
     for ((index, (old_mac, mut nic)), port) in (0..).zip(all_nics(original)).zip(ports) {
         let network = state.network(&port.network).map_err(refusal)?;

@@ -16,12 +16,13 @@ mod reports;
 mod run;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bellwether_core::access::auth::Permission;
 use bellwether_core::tasks::work::{Operation, Target};
 use bellwether_proto::v1;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::sleep;
@@ -29,7 +30,7 @@ use tokio::time::sleep;
 use super::service::reported;
 use crate::base::controller::Controller;
 use crate::base::pace::Changes;
-use crate::scope::handler::AdminApi;
+use crate::scope::Requester;
 use crate::tasks::{Reply, Running, Task};
 
 pub use cleanup::end_test;
@@ -65,7 +66,7 @@ impl Runs {
     /// read the replicated state while holding this lock. Otherwise work could begin or end between reading the list
     /// and reading the state.
     fn claims(&self) -> MutexGuard<'_, Claims> {
-        self.claims.lock().unwrap_or_else(PoisonError::into_inner)
+        self.claims.lock()
     }
 
     fn claim(&self, subject: &str) -> Option<Claim<'_>> {
@@ -166,8 +167,8 @@ async fn attend(controller: Arc<Controller>, subject: Target, why: &'static str)
         Target::Test(name) => end_test(&controller, name, why).await,
         Target::Plan(name) => {
             let request = v1::RunRecoveryPlanRequest { name: name.clone(), ..Default::default() };
-            let api = AdminApi::on_behalf_of(&controller, why.into(), Permission::DrTest);
-            let task = Task::new(&api, Operation::RecoveryPlan, false);
+            let requester = Requester::automatic(why.into(), Permission::DrTest);
+            let task = Task::new(&controller, &requester, Operation::RecoveryPlan, false);
             let drill =
                 async { Ok(reported(run(&task, Mode::Drill, &request).await?).into_result()) };
             task.run(Box::pin(drill)).await.map(drop)

@@ -13,11 +13,11 @@ use futures::future::join_all;
 use prost::Message;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
-use tonic::{Code, Status};
 
 use super::run::{MOVERS_MAX, Mode, NOT_READY, Recovered, Run, about};
 use super::{cleanup, is_running, reports};
 use crate::base::commit;
+use crate::base::error::{Error, ErrorKind};
 use crate::dr::incoming::Takeover;
 use crate::dr::{self, Problems, incoming, link};
 
@@ -25,11 +25,11 @@ use crate::dr::{self, Problems, incoming, link};
 /// begun to move them.
 const ARRIVAL_WAIT_MAX: Duration = Duration::from_secs(300);
 
-type Moved = Result<v1::RecoveryReport, Status>;
+type Moved = Result<v1::RecoveryReport, Error>;
 
 impl Run<'_> {
     /// Runs the plan as a failover. If the run is cancelled, it takes over no further VMs, and reports where the VMs are.
-    pub(super) async fn fail_over(&mut self, dry_run: bool) -> Result<(), Status> {
+    pub(super) async fn fail_over(&mut self, dry_run: bool) -> Result<(), Error> {
         if dry_run {
             let away = self.check().await?;
             self.warn_of_losses(&away);
@@ -42,7 +42,7 @@ impl Run<'_> {
         result
     }
 
-    async fn fail_tiers(&mut self) -> Result<(), Status> {
+    async fn fail_tiers(&mut self) -> Result<(), Error> {
         let task = self.task;
         let away = task.unless_cancelled(self.check()).await?;
         self.keep_report().await?;
@@ -59,7 +59,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    async fn start_tier(&mut self, tier: usize) -> Result<(), Status> {
+    async fn start_tier(&mut self, tier: usize) -> Result<(), Error> {
         let task = self.task;
         let started = async {
             self.await_arrivals(tier).await;
@@ -115,7 +115,7 @@ impl Run<'_> {
 
     /// Runs the plan as a switchover. If the run is cancelled, it waits until each switchover under way has been aborted
     /// or has completed, and reports where the VMs are.
-    pub(super) async fn switch_over(&mut self, cold: bool, dry_run: bool) -> Result<(), Status> {
+    pub(super) async fn switch_over(&mut self, cold: bool, dry_run: bool) -> Result<(), Error> {
         if dry_run {
             return self.check().await.map(drop);
         }
@@ -129,7 +129,7 @@ impl Run<'_> {
             // This begins no switchover: for a cancelled task, `switchover_here` only waits for the owner.
             let settled = self.switch_all(&unsettled, cold).await;
             // Keep an earlier error which says that the outcome of a switchover is unknown.
-            if !result.as_ref().is_err_and(|it| it.code() == Code::Aborted) {
+            if !result.as_ref().is_err_and(|it| it.kind() == ErrorKind::Aborted) {
                 result = settled;
             }
         }
@@ -138,7 +138,7 @@ impl Run<'_> {
     }
 
     /// A consistency group switches over with the first tier that has one of its VMs.
-    async fn switch_tiers(&mut self, cold: bool) -> Result<(), Status> {
+    async fn switch_tiers(&mut self, cold: bool) -> Result<(), Error> {
         let task = self.task;
         let mut away = task.unless_cancelled(self.check()).await?;
         task.unless_cancelled(self.prepare(&away)).await?;
@@ -155,7 +155,7 @@ impl Run<'_> {
 
     /// Switches the replications over together, and notes the result of each. Fails only if the run is cancelled. Each
     /// switchover sees the cancellation itself, so none is dropped before its outcome is known.
-    async fn switch_all(&mut self, replications: &[Replication], cold: bool) -> Result<(), Status> {
+    async fn switch_all(&mut self, replications: &[Replication], cold: bool) -> Result<(), Error> {
         let moves = Vec::from_iter(replications.iter().map(|it| self.switch_one(it, cold)));
         let results = join_all(moves).await;
         self.end_moves(replications, results)
@@ -166,10 +166,10 @@ impl Run<'_> {
         &mut self,
         replications: &[Replication],
         results: Vec<Moved>,
-    ) -> Result<(), Status> {
+    ) -> Result<(), Error> {
         let unknown = results
             .iter()
-            .find_map(|it| it.as_ref().err().filter(|it| it.code() == Code::Aborted).cloned());
+            .find_map(|it| it.as_ref().err().filter(|it| it.kind() == ErrorKind::Aborted).cloned());
         self.note_moves(replications, results);
         match self.canceller() {
             Some(who) => Err(unknown.unwrap_or_else(|| self.task.give_up(&who))),
@@ -224,7 +224,7 @@ impl Run<'_> {
     }
 
     /// Runs the checks that are possible before anything moves. Returns the replications that have to move.
-    async fn check(&mut self) -> Result<Vec<Replication>, Status> {
+    async fn check(&mut self) -> Result<Vec<Replication>, Error> {
         let (mut away, mut failures) = (Vec::new(), Vec::new());
         for replication in self.resolved.replications.values() {
             if replication.owns() && self.task.is_resumed {
@@ -270,7 +270,7 @@ impl Run<'_> {
         replica: &Replication,
         summary: &v1::RecoveryPoint,
         vms: Vec<Recovered>,
-    ) -> Result<(), Status> {
+    ) -> Result<(), Error> {
         let stored = vms.iter().map(|it| it.stored.clone()).collect();
         self.check_point(summary, vms)?;
         let point = v1::ReplicaPoint { vms: stored, ..Default::default() };
@@ -288,7 +288,7 @@ impl Run<'_> {
         &mut self,
         point: &v1::RecoveryPoint,
         mut vms: Vec<Recovered>,
-    ) -> Result<(), Status> {
+    ) -> Result<(), Error> {
         let state = self.controller.state();
         for new in vms.iter_mut().filter(|it| !state.vms.contains_key(&it.vm.id)) {
             incoming::check_creatable(&state, &mut new.vm)?;
@@ -310,7 +310,7 @@ impl Run<'_> {
         }
     }
 
-    fn check_movable(&self, replication: &Replication) -> Result<(), Status> {
+    fn check_movable(&self, replication: &Replication) -> Result<(), Error> {
         let is_running = |plan: &String| is_running(self.controller, plan);
         let other = reports::arrival_plan(replication).filter(|it| *it != self.report.plan);
         let contact = link::contact(self.controller, replication.peer);
@@ -330,12 +330,12 @@ impl Run<'_> {
             (Role::Surrendered { .. }, _) if self.mode == Mode::Failover => return Ok(()),
             _ => "it is leaving this site or being removed; see `bell replication status`".into(),
         };
-        Err(about(&replication.name, &Status::failed_precondition(problem)))
+        Err(about(&replication.name, &Error::refused(problem)))
     }
 
     /// Ends each test failover whose VMs use the MAC addresses of the VMs that are about to move to this site. Then
     /// stores the plan's networks and addresses in the replications of the moving VMs.
-    async fn prepare(&mut self, away: &[Replication]) -> Result<(), Status> {
+    async fn prepare(&mut self, away: &[Replication]) -> Result<(), Error> {
         if !away.is_empty() {
             self.task.check_recent()?;
         }
@@ -347,8 +347,8 @@ impl Run<'_> {
             let ended = cleanup::end_test(self.controller, &test, cleanup::ORIGINAL_ARRIVES).await;
             self.report.notes.push(match ended {
                 Ok(()) => format!("{test} was removed, because it had the VMs' MAC addresses"),
-                Err(status) => {
-                    format!("{test} still has the VMs' MAC addresses: {}", status.message())
+                Err(error) => {
+                    format!("{test} still has the VMs' MAC addresses: {}", error.message())
                 }
             });
         }
@@ -366,8 +366,8 @@ impl Run<'_> {
         for (replication, result) in moved.iter().zip(results) {
             let report = match result {
                 Ok(report) => report,
-                Err(status) => {
-                    self.note_failure(&replication.id, status.message());
+                Err(error) => {
+                    self.note_failure(&replication.id, error.message());
                     continue;
                 }
             };

@@ -6,11 +6,11 @@ use bellwether_core::dr::{DrChange, Replication, Report};
 use bellwether_proto::v1;
 use bellwether_types::text::shorten;
 use prost::Message;
-use tonic::Status;
 
 use super::Runs;
 use super::{Mode, is_running};
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 use crate::dr;
 use crate::tasks::{Step, Task};
 
@@ -25,7 +25,7 @@ pub fn view(stored: &Report) -> v1::RecoveryReport {
 
 /// Gives the report the next report number, and commits it. If an earlier leader already did that for this task, reuses
 /// that report's number and start time instead.
-pub(super) async fn open(task: &Task, report: &mut v1::RecoveryReport) -> Result<(), Status> {
+pub(super) async fn open(task: &Task, report: &mut v1::RecoveryReport) -> Result<(), Error> {
     const STEP: &str = "open the report";
     let controller = &task.controller;
     let _beginning = controller.part::<Runs>().beginning.lock().await;

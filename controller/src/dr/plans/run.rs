@@ -13,12 +13,12 @@ use bellwether_types::text::excerpt;
 use futures::future::join_all;
 use prost::Message;
 use tokio::sync::Semaphore;
-use tonic::Status;
 
 use super::definition::{self, Resolved};
 use super::gate::{self, Gate};
 use super::reports;
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 use crate::dr::service::reported;
 use crate::dr::{self, incoming};
 use crate::tasks::Progress;
@@ -64,11 +64,11 @@ pub enum Mode {
 
 impl Mode {
     /// Parses the mode of a request. Refuses options that this mode would ignore.
-    pub fn of(request: &v1::RunRecoveryPlanRequest) -> Result<Self, Status> {
+    pub fn of(request: &v1::RunRecoveryPlanRequest) -> Result<Self, Error> {
         let modes = [Self::Switchover, Self::Failover, Self::Test];
         let mode = modes.into_iter().find(|it| it.as_str() == request.mode).ok_or_else(|| {
             let given = excerpt(&request.mode);
-            Status::invalid_argument(format!("`{given}` is not switchover, failover or test"))
+            Error::invalid(format!("`{given}` is not switchover, failover or test"))
         })?;
         check_keep(request.keep_s)?;
         let problem = if request.cold && mode != Self::Switchover {
@@ -82,7 +82,7 @@ impl Mode {
         } else {
             return Ok(mode);
         };
-        Err(Status::invalid_argument(problem))
+        Err(Error::invalid(problem))
     }
 
     pub const fn as_str(self) -> &'static str {
@@ -95,17 +95,17 @@ impl Mode {
     }
 }
 
-fn check_keep(keep_s: u64) -> Result<(), Status> {
+fn check_keep(keep_s: u64) -> Result<(), Error> {
     if keep_s <= KEEP_S_MAX {
         Ok(())
     } else {
-        Err(Status::invalid_argument("a test can be kept for at most 30 days"))
+        Err(Error::invalid("a test can be kept for at most 30 days"))
     }
 }
 
 /// Prefixes an error message with its subject.
-pub fn about(subject: &str, status: &Status) -> Status {
-    Status::new(status.code(), format!("{subject}: {}", status.message()))
+pub fn about(subject: &str, error: &Error) -> Error {
+    Error::new(error.kind(), format!("{subject}: {}", error.message()))
 }
 
 pub struct Run<'a> {
@@ -138,7 +138,7 @@ pub struct Recovered {
 pub async fn test_one(
     task: &Arc<Task>,
     mut request: v1::RecoveryTestRequest,
-) -> Result<v1::RecoveryReport, Status> {
+) -> Result<v1::RecoveryReport, Error> {
     check_keep(request.keep_s)?;
     let gate = Gate::parse(&request.gate, request.gate_timeout_s)?;
     let point = request.point.get_or_insert_default();
@@ -161,7 +161,7 @@ pub async fn run(
     task: &Arc<Task>,
     mode: Mode,
     request: &v1::RunRecoveryPlanRequest,
-) -> Result<v1::RecoveryReport, Status> {
+) -> Result<v1::RecoveryReport, Error> {
     let controller = &task.controller;
     // Store a copy of the plan in the task, so that the next leader runs the same version.
     let stored = match task.recall::<FrozenPlan>(PLAN_STEP) {
@@ -205,14 +205,14 @@ pub async fn run(
     let result = match resolved {
         // Each mode handles a cancellation itself: a test removes its copies, and the others find out where the VMs are.
         Ok(()) => Box::pin(run.execute(request)).await,
-        Err(status) => Err(status),
+        Err(error) => Err(error),
     };
     let mut report = run.finish(result);
     task.mark_reported();
     let (step, record) =
         (Step::result_so_far(reported(report.clone())), Change::Dr(reports::record(&report)));
-    if let Err(status) = task.commit(step, record).await {
-        report.notes.push(format!("this report was not recorded: {}", status.message()));
+    if let Err(error) = task.commit(step, record).await {
+        report.notes.push(format!("this report was not recorded: {}", error.message()));
     }
     Ok(report)
 }
@@ -245,7 +245,7 @@ impl<'a> Run<'a> {
     }
 
     /// Saves the measurements so far for the next leader.
-    pub async fn keep_report(&mut self) -> Result<(), Status> {
+    pub async fn keep_report(&mut self) -> Result<(), Error> {
         // Skip the commit if nothing changed, which happens when a resumed run repeats its earlier stages.
         if self.kept_report(self.kept).is_some_and(|last| last.vms == self.report.vms) {
             return Ok(());
@@ -296,7 +296,7 @@ impl<'a> Run<'a> {
         self.resolved = resolved;
     }
 
-    async fn execute(&mut self, request: &v1::RunRecoveryPlanRequest) -> Result<(), Status> {
+    async fn execute(&mut self, request: &v1::RunRecoveryPlanRequest) -> Result<(), Error> {
         if let (None, Some((.., status))) =
             (self.resolved.members.first(), self.resolved.missing.first())
         {
@@ -309,11 +309,11 @@ impl<'a> Run<'a> {
         }
     }
 
-    fn finish(self, result: Result<(), Status>) -> v1::RecoveryReport {
+    fn finish(self, result: Result<(), Error>) -> v1::RecoveryReport {
         let mut report =
             v1::RecoveryReport { ended_ms: self.controller.clock.now_ms(), ..self.report };
-        if let Err(status) = result {
-            report.error = status.message().to_owned();
+        if let Err(error) = result {
+            report.error = error.message().to_owned();
             for vm in report.vms.iter_mut().filter(|it| it.rto_ms == 0 && it.error.is_empty()) {
                 vm.error = NOT_READY.into();
             }
@@ -336,7 +336,7 @@ impl<'a> Run<'a> {
     pub async fn points(
         &self,
         replications: &[Replication],
-    ) -> Vec<Result<(v1::RecoveryPoint, Vec<Recovered>), Status>> {
+    ) -> Vec<Result<(v1::RecoveryPoint, Vec<Recovered>), Error>> {
         self.progress.step("choosing the recovery points");
         let slots = Semaphore::new(MOVERS_MAX);
         let points = Vec::from_iter(replications.iter().map(|it| self.point(it, &slots)));
@@ -347,10 +347,10 @@ impl<'a> Run<'a> {
         &self,
         replication: &Replication,
         slots: &Semaphore,
-    ) -> Result<(v1::RecoveryPoint, Vec<Recovered>), Status> {
+    ) -> Result<(v1::RecoveryPoint, Vec<Recovered>), Error> {
         let (_slot, choice) = (slots.acquire().await, self.choice_for(replication));
         let point = incoming::point(self.controller, replication, &choice).await;
-        let point = point.map_err(|status| about(&replication.name, &status))?;
+        let point = point.map_err(|error| about(&replication.name, &error))?;
         let mut vms = Vec::new();
         let members = Vec::from_iter(replication.vms.keys().map(ToString::to_string));
         for stored in point.vms.into_iter().filter(|vm| members.contains(&vm.vm_id)) {
@@ -359,7 +359,7 @@ impl<'a> Run<'a> {
                 files.map(|(at, it)| (it.name.clone(), placeholder(at).display().to_string()));
             let paths: BTreeMap<String, String> = paths.collect();
             let vm = self.recovered(replication, stored, &paths);
-            vms.push(vm.map_err(|status| about(&replication.name, &status))?);
+            vms.push(vm.map_err(|error| about(&replication.name, &error))?);
         }
         Ok((point.summary.unwrap_or_default(), vms))
     }
@@ -369,10 +369,10 @@ impl<'a> Run<'a> {
         replication: &Replication,
         stored: v1::ReplicaVm,
         paths: &BTreeMap<String, String>,
-    ) -> Result<Recovered, Status> {
+    ) -> Result<Recovered, Error> {
         let id = stored.vm_id.parse::<VmId>().ok().filter(|id| replication.vms.contains_key(id));
         let id = id.ok_or_else(|| {
-            Status::failed_precondition("the point has a VM of another replication; choose another")
+            Error::refused("the point has a VM of another replication; choose another")
         })?;
         let state = self.controller.state();
         let local = incoming::local_vm(&state, replication, &stored, paths, self.plan.as_ref())?;
@@ -395,7 +395,7 @@ impl<'a> Run<'a> {
 
     /// Starts the VMs of a tier together, and waits until each has passed the gate or failed. Returns an error if any
     /// VM of the tier has failed, now or earlier, because the next tier depends on all of them.
-    pub async fn bring_up(&mut self, tier: usize) -> Result<(), Status> {
+    pub async fn bring_up(&mut self, tier: usize) -> Result<(), Error> {
         let place = match self.resolved.tiers[tier].name.as_str() {
             "" => String::new(),
             name => format!(" of tier {name}"),
@@ -407,7 +407,7 @@ impl<'a> Run<'a> {
             let error = &self.report.vms[index].error;
             if member.tier == tier && !error.is_empty() {
                 let text = format!("VM {}{place}: {error}", member.name);
-                outcome = outcome.and(Err(Status::failed_precondition(text)));
+                outcome = outcome.and(Err(Error::refused(text)));
             } else if member.tier == tier {
                 let id = self.copies.get(&member.id).copied();
                 let id = match self.mode {
@@ -440,7 +440,7 @@ impl<'a> Run<'a> {
 
     /// Starts a VM, waits for its gate, and returns its recovery time. In a switchover it only waits: the VMs that were
     /// running have already been started, and the others stay off.
-    async fn start(&self, id: VmId, gate: &Gate) -> Result<u64, Status> {
+    async fn start(&self, id: VmId, gate: &Gate) -> Result<u64, Error> {
         let controller = self.controller;
         if self.mode != Mode::Switchover {
             let task = gate::start(controller, id, self.by).await?;

@@ -6,21 +6,23 @@ use std::sync::Arc;
 use bellwether_controller_steps::dr as steps;
 use bellwether_core::access::auth::Permission;
 use bellwether_core::dr::{DrChange, Replication, Role};
-use bellwether_member::not_started;
 use bellwether_pki::ConnectInfo;
 use bellwether_proto::v1;
 use bellwether_proto::v1::site_link_server::SiteLink;
 use bellwether_types::ClusterId;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::Status;
+use tonic::{Request, Response, Streaming};
 
 use super::recovery::about;
 use super::reported;
 use crate::base::commit::{Leading, confirm};
 use crate::base::controller::Controller;
+use crate::base::error::{Error, not_started};
 use crate::base::leadership::while_leading;
-use crate::base::rpc::BoxStream;
+use crate::base::rpc::Replies;
 use crate::dr::{change, incoming, link, outgoing};
-use crate::scope::handler::AdminApi;
+use crate::scope::Requester;
+use crate::tasks::job::run_task;
 use crate::tasks::{self, Task, job};
 
 type Reply<T> = Result<Response<T>, Status>;
@@ -45,19 +47,19 @@ impl SiteLinkApi {
 
     /// Returns the current term, or fails if this controller is not the leader. These requests are not forwarded,
     /// because the calling site tries all addresses.
-    async fn leading_term(&self) -> Result<u64, Status> {
+    async fn leading_term(&self) -> Result<u64, Error> {
         if !self.controller.raft.status().is_leader() {
             return Err(not_started("this controller is not the leader"));
         }
         Ok(confirm(&self.controller).await?.term)
     }
 
-    async fn accept<T>(&self, request: Request<T>) -> Result<Call<T>, Status> {
+    async fn accept<T>(&self, request: Request<T>) -> Result<Call<T>, Error> {
         let key = public_key(&request)?;
         let term = self.leading_term().await?;
         let site = link::site_with_key(&self.controller.state(), &key).map(|site| site.id);
         let site = site.ok_or_else(|| {
-            Status::unauthenticated("it is not paired with this cluster; pair the sites again")
+            Error::unauthenticated("it is not paired with this cluster; pair the sites again")
         })?;
         if !self.is_paired {
             return Err(not_started("this connection is older than the pairing"));
@@ -71,19 +73,19 @@ impl SiteLinkApi {
         &self,
         site: ClusterId,
         of: Option<&v1::Generation>,
-    ) -> Result<(Replication, u64), Status> {
-        let of = of.ok_or_else(|| Status::invalid_argument("the field `of` is missing"))?;
+    ) -> Result<(Replication, u64), Error> {
+        let of = of.ok_or_else(|| Error::invalid("the field `of` is missing"))?;
         let state = self.controller.state();
         let found = state.dr.replications.get(&of.id).filter(|found| found.peer == site);
-        let found = found.ok_or_else(|| Status::not_found("it has no such replication"))?;
+        let found = found.ok_or_else(|| Error::not_found("it has no such replication"))?;
         Ok((found.clone(), of.generation))
     }
 
     /// Finds the replication like [`Self::shared`], but fails unless the call names its current generation.
-    fn current(&self, site: ClusterId, of: Option<&v1::Generation>) -> Result<Replication, Status> {
+    fn current(&self, site: ClusterId, of: Option<&v1::Generation>) -> Result<Replication, Error> {
         match self.shared(site, of)? {
             (found, generation) if found.generation == generation => Ok(found),
-            (found, generation) => Err(Status::failed_precondition(format!(
+            (found, generation) => Err(Error::refused(format!(
                 "it has generation {} of {}, not {generation}; see `bell replication status` at both sites",
                 found.generation, found.name
             ))),
@@ -91,22 +93,22 @@ impl SiteLinkApi {
     }
 }
 
-fn public_key<T>(request: &Request<T>) -> Result<Vec<u8>, Status> {
+fn public_key<T>(request: &Request<T>) -> Result<Vec<u8>, Error> {
     let key = request.extensions().get::<ConnectInfo>().and_then(|info| info.peer_spki().ok());
-    key.ok_or_else(|| Status::unauthenticated("the connection has no client key"))
+    key.ok_or_else(|| Error::unauthenticated("the connection has no client key"))
 }
 
 /// Checks that the other site may delete this replica. It may not if the replica holds writes that were made at this
 /// site and never replicated.
-fn check_drop(replication: &Replication, points: &[v1::RecoveryPoint]) -> Result<(), Status> {
+fn check_drop(replication: &Replication, points: &[v1::RecoveryPoint]) -> Result<(), Error> {
     let name = &replication.name;
     let has_own_writes = match replication.role {
         Role::Leaving { unreplicated, .. } => unreplicated,
         Role::Replica => points.iter().any(incoming::is_unreplicated),
-        _ => return Err(Status::failed_precondition(format!("it owns {name}; disable it there"))),
+        _ => return Err(Error::refused(format!("it owns {name}; disable it there"))),
     };
     if has_own_writes {
-        Err(Status::failed_precondition(format!(
+        Err(Error::refused(format!(
             "it has writes that were never replicated; there, delete their point with `bell replication points \
              {name} --delete NUMBER`"
         )))
@@ -121,29 +123,31 @@ fn done<T>(_: T) -> Response<v1::Done> {
 
 #[tonic::async_trait]
 impl SiteLink for SiteLinkApi {
-    type ReplicateStream = BoxStream<v1::ReplicaFrame>;
-    type RequestSwitchoverStream = BoxStream<v1::RecoveryProgress>;
+    type ReplicateStream = Replies<v1::ReplicaFrame>;
+    type RequestSwitchoverStream = Replies<v1::RecoveryProgress>;
 
     async fn pair(&self, request: Request<v1::PairRequest>) -> Reply<v1::PairReply> {
         let key = public_key(&request)?;
         self.leading_term().await?;
-        link::pairing::redeem(&self.controller, &key, request.into_inner()).await.map(Response::new)
+        Ok(Response::new(
+            link::pairing::redeem(&self.controller, &key, request.into_inner()).await?,
+        ))
     }
 
     async fn sync(&self, request: Request<v1::SiteView>) -> Reply<v1::SiteView> {
         let Call { site, term, message } = self.accept(request).await?;
-        link::answer_sync(&self.controller, term, site, &message).await.map(Response::new)
+        Ok(Response::new(link::answer_sync(&self.controller, term, site, &message).await?))
     }
 
     async fn create_replica(&self, request: Request<v1::CreateReplicaRequest>) -> Reply<v1::Done> {
         let Call { site, message, .. } = self.accept(request).await?;
-        incoming::create(&self.controller, site, message).await.map(done)
+        Ok(done(incoming::create(&self.controller, site, message).await?))
     }
 
     async fn extend_replica(&self, request: Request<v1::ExtendReplicaRequest>) -> Reply<v1::Done> {
         let Call { site, message, .. } = self.accept(request).await?;
         let (replication, generation) = self.shared(site, message.of.as_ref())?;
-        incoming::extend(&self.controller, &replication, generation, message.vms).await.map(done)
+        Ok(done(incoming::extend(&self.controller, &replication, generation, message.vms).await?))
     }
 
     async fn drop_replica(&self, request: Request<v1::Generation>) -> Reply<v1::Done> {
@@ -159,7 +163,7 @@ impl SiteLink for SiteLinkApi {
         };
         check_drop(&replication, &points)?;
         let Replication { id, generation, .. } = replication;
-        change(&self.controller, DrChange::Remove { id, generation }).await.map(done)
+        Ok(done(change(&self.controller, DrChange::Remove { id, generation }).await?))
     }
 
     async fn replicate(
@@ -167,13 +171,13 @@ impl SiteLink for SiteLinkApi {
         request: Request<Streaming<v1::ReplicaFrame>>,
     ) -> Reply<Self::ReplicateStream> {
         let Call { site, message, .. } = self.accept(request).await?;
-        incoming::replicate(&self.controller, site, message).await.map(Response::new)
+        Ok(Response::new(incoming::replicate(&self.controller, site, message.into()).await?.into()))
     }
 
     async fn check_arrival(&self, request: Request<v1::CheckArrivalRequest>) -> Reply<v1::Done> {
         let Call { site, message, .. } = self.accept(request).await?;
         let replication = self.current(site, message.of.as_ref())?;
-        incoming::check_arrival(&self.controller, &replication, &message).await.map(done)
+        Ok(done(incoming::check_arrival(&self.controller, &replication, &message).await?))
     }
 
     async fn take_ownership(
@@ -193,7 +197,7 @@ impl SiteLink for SiteLinkApi {
         let Call { site, message, .. } = self.accept(request).await?;
         let (replication, generation) = self.shared(site, Some(&message))?;
         let arrival = incoming::await_arrival(&self.controller, &replication.id, generation);
-        while_leading(&self.controller, arrival).await.map(done)
+        Ok(done(while_leading(&self.controller, arrival).await?))
     }
 
     async fn request_switchover(
@@ -203,40 +207,43 @@ impl SiteLink for SiteLinkApi {
         let Call { site, message, .. } = self.accept(request).await?;
         let name = self.current(site, message.of.as_ref())?.id;
         let by = format!("site {}", self.controller.state().site_name(site));
-        let api = AdminApi::on_behalf_of(&self.controller, by, Permission::DrRun);
+        let requester = Requester::automatic(by, Permission::DrRun);
         // This site's task is tied to the call: it ends when the calling site cancels its request or disconnects. The
         // calling site has its own task, which survives a disconnect of the operator's client.
         let request = v1::SwitchoverRequest { name, cold: message.cold, ..Default::default() };
-        api.run_task(&REQUESTED_SWITCHOVER, &request).await.map(Response::new)
+        Ok(Response::new(
+            run_task(&self.controller, &requester, &REQUESTED_SWITCHOVER, &request).await?.into(),
+        ))
     }
 
     async fn await_switchover(&self, request: Request<v1::Generation>) -> Reply<v1::Done> {
         let Call { site, message, .. } = self.accept(request).await?;
         let (replication, _) = self.shared(site, Some(&message))?;
         let ended = outgoing::await_switchover(&self.controller, &replication.id);
-        while_leading(&self.controller, ended).await.map(done)
+        Ok(done(while_leading(&self.controller, ended).await?))
     }
 
     async fn set_automatic(&self, request: Request<v1::SetAutomaticRequest>) -> Reply<v1::Done> {
         let Call { site, message, .. } = self.accept(request).await?;
         let replication = self.current(site, message.of.as_ref())?;
-        link::accept_witness(&self.controller, &replication, &message).await.map(done)
+        Ok(done(link::accept_witness(&self.controller, &replication, &message).await?))
     }
 
     async fn witness(&self, request: Request<v1::WitnessRequest>) -> Reply<v1::WitnessReply> {
         let Call { site, term, message } = self.accept(request).await?;
-        link::answer_claims(&self.controller, term, site, message).await.map(Response::new)
+        Ok(Response::new(link::answer_claims(&self.controller, term, site, message).await?))
     }
 }
 
 const REQUESTED_SWITCHOVER: tasks::Job = job!(Switchover, give_up_vms);
 
 async fn give_up_vms(
-    api: &AdminApi,
+    controller: &Controller,
+    _: &Requester,
     request: v1::SwitchoverRequest,
     task: &Arc<Task>,
-) -> Result<v1::RecoveryProgress, Status> {
-    let replication = crate::dr::find(&api.controller, &request.name)?;
+) -> Result<v1::RecoveryProgress, Error> {
+    let replication = crate::dr::find(controller, &request.name)?;
     task.begin(about("switchover", &replication, Vec::new())).await?;
     outgoing::switchover(task, &replication, request.cold).await.map(reported)
 }

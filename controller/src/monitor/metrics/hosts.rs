@@ -6,7 +6,6 @@ use bellwether_proto::v1::HostCounters;
 use super::MIB;
 use super::page::Page;
 use crate::base::controller::Controller;
-use crate::base::lock;
 use crate::certificates::supplied;
 use crate::monitor::Usage;
 use crate::tasks::Loops;
@@ -36,7 +35,7 @@ pub fn controllers(page: &mut Page, controller: &Controller) {
             "How often it has ended and had to be restarted.",
             |(_, it)| it.failures,
         );
-    let expiring = lock(&controller.part::<Usage>().expiring).len() as u64;
+    let expiring = controller.part::<Usage>().expiring.lock().len() as u64;
     page.gauge(
         "certificates_expiring",
         "Members whose certificates expire within 90 days.",
@@ -58,7 +57,7 @@ pub fn controllers(page: &mut Page, controller: &Controller) {
 
 pub fn nodes(page: &mut Page, controller: &Controller, fresh_since_ms: u64) {
     let hosts: Vec<_> = {
-        let history = lock(&controller.part::<Usage>().history);
+        let history = controller.part::<Usage>().history.lock();
         let fresh = history.nodes.iter().filter(|(_, node)| node.at_ms >= fresh_since_ms);
         fresh.map(|(id, node)| (*id, node.last.clone())).collect()
     };

@@ -10,11 +10,11 @@ use std::time::UNIX_EPOCH;
 
 use bellwether_proto::v1;
 use futures::{StreamExt, TryStreamExt, stream};
-use tonic::Status;
 
 use self::page::Page;
 use super::{blocking, poll};
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 use crate::base::rpc::BoxStream;
 
 /// The metrics text is streamed in parts. A part ends after the line with which it reaches this size, which is far
@@ -52,14 +52,14 @@ pub fn controller_metrics(controller: &Arc<Controller>) -> String {
 /// The metrics that only the leader has. Each metric is encoded only when the client is ready to receive it.
 pub async fn cluster_metrics(
     controller: Arc<Controller>,
-) -> Result<BoxStream<v1::MetricsText>, Status> {
+) -> Result<BoxStream<v1::MetricsText>, Error> {
     let cluster = controller.member.cluster_name.clone();
     let page = blocking(move || collect(&controller)).await?;
     let encoded = stream::iter(page.families).then(move |family| {
         let cluster = cluster.clone();
         blocking(move || parts(&family.into_text(&cluster)))
     });
-    Ok(Box::pin(encoded.map_ok(|parts| stream::iter(parts).map(Ok::<_, Status>)).try_flatten()))
+    Ok(Box::pin(encoded.map_ok(|parts| stream::iter(parts).map(Ok::<_, Error>)).try_flatten()))
 }
 
 fn collect(controller: &Arc<Controller>) -> Page {

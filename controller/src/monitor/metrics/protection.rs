@@ -7,14 +7,13 @@ use bellwether_core::TaskKind;
 use super::page::Page;
 use crate::backup::health::{self, Health, is_overdue};
 use crate::base::controller::Controller;
-use crate::base::lock;
 use crate::dr::link::contact;
 use crate::dr::outgoing::describe;
 use crate::monitor::Usage;
 
 pub fn tasks(page: &mut Page, controller: &Controller) {
     let (migrations, failovers) = {
-        let tally = lock(&controller.part::<Usage>().tally);
+        let tally = controller.part::<Usage>().tally.lock();
         (tally.migrations.clone(), tally.failovers.clone())
     };
     let outcomes = [

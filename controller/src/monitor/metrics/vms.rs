@@ -13,7 +13,6 @@ use super::page::Page;
 use crate::backup::Activity;
 use crate::base::clock::wall_ms;
 use crate::base::controller::Controller;
-use crate::base::lock;
 use crate::monitor::protection::Protections;
 use crate::monitor::{Usage, scan};
 
@@ -43,7 +42,10 @@ fn rows(controller: &Arc<Controller>, fresh_since_ms: u64) -> Vec<Row> {
     let (protections, now_ms) = (Protections::new(controller), wall_ms());
     let mut rows = Vec::new();
     scan::each_vm(controller, |state, vm, seen, _| {
-        let usage = lock(&controller.part::<Usage>().history)
+        let usage = controller
+            .part::<Usage>()
+            .history
+            .lock()
             .vms
             .get(&vm.id)
             .map(|it| (it.totals, it.last));

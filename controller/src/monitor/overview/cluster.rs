@@ -13,7 +13,6 @@ use bellwether_types::text::shorten;
 
 use super::{item, offering};
 use crate::base::controller::Controller;
-use crate::base::lock;
 use crate::monitor::Usage;
 
 const NAMES_CHARS_MAX: usize = 200;
@@ -211,7 +210,7 @@ pub fn networks(controller: &Arc<Controller>) -> Vec<Attention> {
 
 pub fn certificates(controller: &Arc<Controller>) -> Vec<Attention> {
     let remedy = "Renew it; see `bellwether-controller renew --help`.";
-    let expiring = lock(&controller.part::<Usage>().expiring);
+    let expiring = controller.part::<Usage>().expiring.lock();
     let items = expiring.iter().map(|member| {
         let text = format!("On {}, {}.", member.name, member.problem);
         item(Warn, "cluster", &member.name, text, remedy.into())

@@ -12,10 +12,10 @@ use bellwether_core::placement::planner;
 use bellwether_core::state::Level;
 use bellwether_proto::v1;
 use tokio::time::{Instant, sleep};
-use tonic::Status;
 
 use super::blocking;
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 use crate::monitor::Usage;
 
 const ATTENTION_MAX: usize = 100;
@@ -57,7 +57,7 @@ fn offering(action: &str, item: v1::Attention) -> v1::Attention {
 pub async fn overview(
     controller: &Arc<Controller>,
     rights: &Rights,
-) -> Result<v1::Overview, Status> {
+) -> Result<v1::Overview, Error> {
     let summaries = summaries(controller).await?;
     let mut overview = vms::overview(&summaries, rights);
     if rights.has(Permission::ClusterView) {
@@ -72,7 +72,7 @@ pub async fn overview(
     Ok(overview)
 }
 
-async fn summaries(controller: &Arc<Controller>) -> Result<Arc<vms::ByPool>, Status> {
+async fn summaries(controller: &Arc<Controller>) -> Result<Arc<vms::ByPool>, Error> {
     let (asked_at, asked_revision) = (Instant::now(), controller.revision());
     let mut cached = controller.part::<Usage>().summaries.0.lock().await;
     if let Some(scan) = cached.as_ref() {

@@ -12,10 +12,10 @@ use bellwether_core::{Attempt, StepEvent};
 use bellwether_proto::v1;
 use bellwether_types::{Handover, StateFileRef, TaskId};
 use tokio::time::sleep;
-use tonic::Code;
 
 use super::{Commands, Result, SEAL};
 use crate::base::agents::{SHORT, within};
+use crate::base::error::ErrorKind;
 use crate::sagas::answers::{refused, unless_unknown_rpc};
 use crate::storage::safeguards;
 
@@ -82,8 +82,8 @@ impl Commands {
         let recorded = safeguards::record_revert(&self.controller, self.task.vm).await;
         let Err(status) = recorded else { return Ok(()) };
         let error = status.message().to_owned();
-        match status.code() {
-            Code::ResourceExhausted => Err(Failure::Refused { error, retry: Retry::Never }),
+        match status.kind() {
+            ErrorKind::Exhausted => Err(Failure::Refused { error, retry: Retry::Never }),
             _ => Err(Failure::Unknown(error)),
         }
     }

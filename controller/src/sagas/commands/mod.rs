@@ -230,7 +230,7 @@ impl Agents for Commands {
         // The firewall rules may have changed since the standby was prepared.
         if vm.is_standby(attempt) {
             let filtered = nodes::confirm_for(&self.controller, attempt.node, vm).await;
-            filtered.map_err(failure)?.map_err(refused)?;
+            filtered.map_err(|error| failure(error.into()))?.map_err(refused)?;
         }
         let request = v1::TakeOverRequest {
             order: self.order(attempt.node, attempt.epoch)?,

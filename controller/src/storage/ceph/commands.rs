@@ -11,13 +11,13 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use tonic::Status;
 use tonic::transport::Channel;
 
 use super::{agent, call_timeout, maps};
 use crate::base::agents::within;
 use crate::base::commit::confirm;
 use crate::base::controller::Controller;
+use crate::base::error::Error;
 
 /// The size for which an OSD has the CRUSH weight 1.
 const TIB: f64 = (1_u64 << 40) as f64;
@@ -30,7 +30,7 @@ pub struct Monitors {
 
 impl Monitors {
     /// Reads Ceph through the first monitor's node that reaches the quorum.
-    pub async fn read(controller: &Controller) -> Result<(Self, Snapshot), Status> {
+    pub async fn read(controller: &Controller) -> Result<(Self, Snapshot), Error> {
         let (term, timeout) = (confirm(controller).await?.term, call_timeout(controller));
         let hosts = controller.state().ceph.as_ref().map(|it| it.hosts.clone()).unwrap_or_default();
         let mut attempts = FuturesUnordered::new();
@@ -45,22 +45,22 @@ impl Monitors {
                 return maps::read(&monitors).await.map(|seen| (monitors, seen));
             }
         }
-        Err(Status::failed_precondition("Ceph does not answer; see `bell storage ceph status`"))
+        Err(Error::refused("Ceph does not answer; see `bell storage ceph status`"))
     }
 
-    pub async fn send(&self, command: Value) -> Result<String, Status> {
+    pub async fn send(&self, command: Value) -> Result<String, Error> {
         let request =
             within(self.timeout, v1::CephCommand { term: self.term, json: command.to_string() });
         Ok(self.agent.clone().run_ceph_command(request).await?.into_inner().text)
     }
 
-    pub async fn ask<T: DeserializeOwned>(&self, words: &str) -> Result<T, Status> {
+    pub async fn ask<T: DeserializeOwned>(&self, words: &str) -> Result<T, Error> {
         serde_json::from_str(&self.send(json!({"prefix": words, "format": "json"})).await?).map_err(
-            |error| Status::internal(format!("cannot parse the output of `ceph {words}`: {error}")),
+            |error| Error::internal(format!("cannot parse the output of `ceph {words}`: {error}")),
         )
     }
 
-    pub async fn carry_out(&self, orders: Vec<Order>) -> Result<(), Status> {
+    pub async fn carry_out(&self, orders: Vec<Order>) -> Result<(), Error> {
         for order in orders {
             tracing::info!(?order, "changing Ceph");
             for command in commands(order) {

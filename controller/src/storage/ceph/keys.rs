@@ -10,9 +10,9 @@ use data_encoding::BASE64;
 use ring::rand::{SecureRandom, SystemRandom};
 use serde::Deserialize;
 use serde_json::json;
-use tonic::Status;
 
 use super::commands::Monitors;
+use crate::base::error::Error;
 
 /// Ceph writes each listing to its audit log, so changes by others are noticed only this often.
 const READ_INTERVAL_MS: u64 = 60_000;
@@ -48,7 +48,7 @@ impl Keys {
         self.by_user.keys().cloned().collect()
     }
 
-    pub async fn refresh(&mut self, monitors: &Monitors, now_ms: u64) -> Result<(), Status> {
+    pub async fn refresh(&mut self, monitors: &Monitors, now_ms: u64) -> Result<(), Error> {
         if self.read_at_ms.is_some_and(|at| now_ms.abs_diff(at) < READ_INTERVAL_MS) {
             return Ok(());
         }
@@ -58,11 +58,7 @@ impl Keys {
         Ok(())
     }
 
-    pub async fn change(
-        &mut self,
-        monitors: &Monitors,
-        changes: &KeyChanges,
-    ) -> Result<(), Status> {
+    pub async fn change(&mut self, monitors: &Monitors, changes: &KeyChanges) -> Result<(), Error> {
         tracing::info!(?changes, "changing Ceph's keys");
         *self = Self::default();
         for node in &changes.add {
@@ -84,11 +80,11 @@ impl Keys {
 }
 
 /// A key that Ceph generates could have a type that older kernels lack.
-fn new_keyring(user: &str) -> Result<String, Status> {
+fn new_keyring(user: &str) -> Result<String, Error> {
     let mut secret = [0_u8; SECRET_BYTES];
     SystemRandom::new()
         .fill(&mut secret)
-        .map_err(|_| Status::internal("there are no random numbers"))?;
+        .map_err(|_| Error::internal("there are no random numbers"))?;
     let key = [KEY_HEADER.as_slice(), secret.as_slice()].concat();
     Ok(keyring_with_all_rights(user, &BASE64.encode(&key)))
 }

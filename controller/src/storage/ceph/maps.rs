@@ -8,9 +8,9 @@ use bellwether_core::storage::ceph::snapshot::{
 use bellwether_types::NodeId;
 use bellwether_types::ceph::{FILE_SYSTEM, node_of};
 use serde_json::Value;
-use tonic::Status;
 
 use super::commands::Monitors;
+use crate::base::error::Error;
 
 /// The last two are the manager's, before and since Ceph 17.
 const POOLS: [&str; 4] = [DATA_POOL, METADATA_POOL, "device_health_metrics", ".mgr"];
@@ -43,7 +43,7 @@ fn host(named: &Value) -> Option<NodeId> {
     node_of(text(&named["name"]))
 }
 
-pub async fn read(monitors: &Monitors) -> Result<Snapshot, Status> {
+pub async fn read(monitors: &Monitors) -> Result<Snapshot, Error> {
     let ask = |words| monitors.ask::<Value>(words);
     let (status, osd_map, crush, monitor_map, file_systems, space, versions) = tokio::try_join!(
         ask("status"),

@@ -4,11 +4,11 @@ mod commands;
 pub mod disks;
 mod keys;
 mod maps;
-mod service;
+pub mod service;
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bellwether_core::command::Change;
@@ -24,17 +24,17 @@ use bellwether_types::NodeId;
 use bellwether_types::capability::MANAGED_CEPH;
 use bellwether_types::ceph::{ADMIN_USER, SHARED_MOUNT_USER, host_user};
 use futures::future::join_all;
-use tonic::Status;
+use parking_lot::Mutex;
 use tonic::transport::Channel;
 
 use self::commands::Monitors;
 use self::keys::Keys;
+use crate::base::error::Error;
 
 use crate::base::agents::{why, within};
 use crate::base::commit::{commit, confirm};
 use crate::base::controller::Controller;
 use crate::base::links::Use;
-use crate::base::lock;
 use crate::base::pace::Changes;
 
 /// The results of the leader's last round.
@@ -49,7 +49,7 @@ struct Shared(Mutex<Latest>);
 
 impl Latest {
     fn of(controller: &Controller) -> Self {
-        lock(&controller.part::<Shared>().0).clone()
+        controller.part::<Shared>().0.lock().clone()
     }
 
     fn disks(&self, node: NodeId) -> impl Iterator<Item = &v1::ReservedDevice> {
@@ -102,9 +102,9 @@ fn online(controller: &Controller) -> Vec<NodeId> {
     controller.state().nodes.values().filter(|it| it.is_online()).map(|it| it.id).collect()
 }
 
-fn agent(controller: &Controller, id: NodeId) -> Result<HostManagedCephClient<Channel>, Status> {
+fn agent(controller: &Controller, id: NodeId) -> Result<HostManagedCephClient<Channel>, Error> {
     let state = controller.state();
-    let refused = |why| Status::failed_precondition(format!("{} {why}", state.node_name(id)));
+    let refused = |why| Error::refused(format!("{} {why}", state.node_name(id)));
     let node = state
         .nodes
         .get(&id)
@@ -117,7 +117,7 @@ fn agent(controller: &Controller, id: NodeId) -> Result<HostManagedCephClient<Ch
         .links
         .host(node, Use::Commands)
         .map(HostManagedCephClient::new)
-        .map_err(Status::unavailable)
+        .map_err(Error::unavailable)
 }
 
 /// The timeout of a quick call to an agent. It grows with the lease, as the agent's own does on slow hosts.
@@ -131,7 +131,7 @@ fn interval(controller: &Controller) -> Duration {
 }
 
 pub async fn reconcile_ceph(controller: Arc<Controller>) {
-    *lock(&controller.part::<Shared>().0) = Latest::default();
+    *controller.part::<Shared>().0.lock() = Latest::default();
     let (mut changes, mut watch) = (Changes::of(&controller), Watch::default());
     let mut keys = Keys::default();
     loop {
@@ -150,7 +150,7 @@ async fn round(
     ceph: &ManagedCeph,
     watch: &mut Watch,
     keys: &mut Keys,
-) -> Result<(), Status> {
+) -> Result<(), Error> {
     let reports = configure_all(controller, ceph, keys).await?;
     // Read Ceph after the nodes, so that its maps are at least as new as their boots.
     let read = Monitors::read(controller)
@@ -166,7 +166,7 @@ async fn round(
         latest.seen.as_ref(),
         controller.clock.now_ms(),
     );
-    *lock(&controller.part::<Shared>().0) = latest;
+    *controller.part::<Shared>().0.lock() = latest;
     if let Some(change) = change {
         commit(controller, Change::ManagedCeph(change)).await?;
     }
@@ -181,7 +181,7 @@ async fn reconcile_keys(
     controller: &Controller,
     monitors: &Monitors,
     keys: &mut Keys,
-) -> Result<(), Status> {
+) -> Result<(), Error> {
     let latest = Latest::of(controller);
     let Some(seen) = &latest.seen else { return Ok(()) };
     keys.refresh(monitors, controller.clock.now_ms()).await?;
@@ -203,7 +203,7 @@ async fn configure_all(
     controller: &Controller,
     ceph: &ManagedCeph,
     keys: &Keys,
-) -> Result<BTreeMap<NodeId, v1::CephHostReport>, Status> {
+) -> Result<BTreeMap<NodeId, v1::CephHostReport>, Error> {
     let peer = |it: &CephHost| v1::CephPeer {
         node: it.node.0,
         address: it.address.clone(),
@@ -241,13 +241,12 @@ async fn configure(
         needs_shared_keys(&controller.state(), node) && keys.is_known_to_lack(SHARED_MOUNT_USER);
     let call = async {
         if is_too_old {
-            return Err(Status::failed_precondition(
-                "the agent is too old for Ceph's keys; upgrade it",
-            ));
+            return Err(Error::refused("the agent is too old for Ceph's keys; upgrade it"));
         }
-        agent(controller, node)?.configure_ceph(within(call_timeout(controller), config)).await
+        let request = within(call_timeout(controller), config);
+        Ok(agent(controller, node)?.configure_ceph(request).await?.into_inner())
     };
     let failed =
         |status| v1::CephHostReport { problems: vec![why(&status).into()], ..Default::default() };
-    (node, call.await.map_or_else(failed, tonic::Response::into_inner))
+    (node, call.await.unwrap_or_else(failed))
 }

@@ -7,24 +7,27 @@ use bellwether_proto::v1;
 use bellwether_proto::v1::managed_ceph_server::ManagedCeph;
 use bellwether_types::NodeId;
 use futures::future::join_all;
-use tonic::Status;
 
 use super::commands::Monitors;
 use super::{Latest, agent, call_timeout, maps, online};
 use crate::base::agents::within;
 use crate::base::controller::Controller;
-use crate::base::rpc::BoxStream;
-use crate::scope::handler::{AdminApi, serve_scoped};
+use crate::base::error::Error;
+use crate::base::rpc::Replies;
+use crate::scope::Requester;
+use crate::scope::handler::serve_scoped;
 
 serve_scoped! {
-    impl ManagedCeph for AdminApi {
-        type AddCephDiskStream = BoxStream<v1::WorkProgress>;
-        type RemoveCephDiskStream = BoxStream<v1::WorkProgress>;
+    service ManagedCeph {
+        type AddCephDiskStream = Replies<v1::WorkProgress>;
+        type RemoveCephDiskStream = Replies<v1::WorkProgress>;
 
-        fn get_ceph(v1::CephRequest) -> v1::CephState;
-        fn list_ceph_disks(v1::CephRequest) -> v1::CephDisks;
-        fn add_ceph_disk(v1::AddCephDiskRequest) -> BoxStream<v1::WorkProgress>;
-        fn remove_ceph_disk(v1::RemoveCephDiskRequest) -> BoxStream<v1::WorkProgress>;
+        fn get_ceph(v1::CephRequest) -> v1::CephState = get_ceph;
+        fn list_ceph_disks(v1::CephRequest) -> v1::CephDisks = list_ceph_disks;
+        fn add_ceph_disk(v1::AddCephDiskRequest) -> Replies<v1::WorkProgress>
+            = crate::storage::ceph::disks::add_ceph_disk;
+        fn remove_ceph_disk(v1::RemoveCephDiskRequest) -> Replies<v1::WorkProgress>
+            = crate::storage::ceph::disks::remove_ceph_disk;
     }
 }
 
@@ -56,23 +59,28 @@ fn describe(controller: &Controller) -> Option<v1::CephState> {
     })
 }
 
-impl AdminApi {
-    pub async fn get_ceph(&self, _: v1::CephRequest) -> Result<v1::CephState, Status> {
-        Ok(describe(&self.controller)
-            .unwrap_or_else(|| v1::CephState { health: "off".into(), ..Default::default() }))
-    }
+pub async fn get_ceph(
+    controller: &Controller,
+    _: &Requester,
+    _: v1::CephRequest,
+) -> Result<v1::CephState, Error> {
+    Ok(describe(controller)
+        .unwrap_or_else(|| v1::CephState { health: "off".into(), ..Default::default() }))
+}
 
-    pub async fn list_ceph_disks(&self, _: v1::CephRequest) -> Result<v1::CephDisks, Status> {
-        let controller = &*self.controller;
-        let unused = online(controller).into_iter().map(|node| async move {
-            agent(controller, node)?
-                .list_devices(within(call_timeout(controller), v1::CephRequest {}))
-                .await
-        });
-        let (mut disks, unused) = tokio::join!(used_disks(controller), join_all(unused));
-        disks.extend(unused.into_iter().flatten().flat_map(|it| it.into_inner().disks));
-        Ok(v1::CephDisks { disks })
-    }
+pub async fn list_ceph_disks(
+    controller: &Controller,
+    _: &Requester,
+    _: v1::CephRequest,
+) -> Result<v1::CephDisks, Error> {
+    let unused = online(controller).into_iter().map(|node| async move {
+        agent(controller, node)?
+            .list_devices(within(call_timeout(controller), v1::CephRequest {}))
+            .await
+    });
+    let (mut disks, unused) = tokio::join!(used_disks(controller), join_all(unused));
+    disks.extend(unused.into_iter().flatten().flat_map(|it| it.into_inner().disks));
+    Ok(v1::CephDisks { disks })
 }
 
 async fn used_disks(controller: &Controller) -> Vec<v1::CephDisk> {

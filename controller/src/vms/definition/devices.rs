@@ -9,14 +9,22 @@ use bellwether_types::encryption::is_encrypted;
 use bellwether_types::text::excerpt;
 
 use super::plan::{Plan, compare, or};
-use crate::scope::handler::AdminApi;
+use crate::base::controller::Controller;
+use crate::scope::Scope;
+use crate::storage::volumes::find_volume;
 
 const MIB: u64 = 1 << 20;
 
 type Attached = (v1::Disk, Volume);
 
 impl Plan {
-    pub fn compare_disks(&mut self, api: &AdminApi, definition: &v1::VmDefinition, is_given: bool) {
+    pub fn compare_disks(
+        &mut self,
+        controller: &Controller,
+        scope: &Scope,
+        definition: &v1::VmDefinition,
+        is_given: bool,
+    ) {
         let wanted = &definition.disks;
         if BTreeSet::from_iter(wanted.iter().map(|it| it.name())).len() < wanted.len()
             || wanted.iter().skip(1).any(|it| it.name().is_empty())
@@ -27,7 +35,7 @@ impl Plan {
             );
         }
         let volume_at = |path: &str| {
-            api.controller
+            controller
                 .state()
                 .volume_at(path.as_ref())
                 .filter(|it| it.kind == VolumeKind::Disk)
@@ -47,11 +55,12 @@ impl Plan {
                 self.compare_volume(new, volume, &mut current);
                 self.compare_options(new, old, &mut current);
             } else {
-                let path = api.find_volume(VolumeKind::Disk, new.name()).unwrap_or_default().path;
+                let path = find_volume(controller, scope, VolumeKind::Disk, new.name())
+                    .unwrap_or_default()
+                    .path;
                 match volume_at(&path) {
                     Some(volume) => {
-                        if api
-                            .controller
+                        if controller
                             .state()
                             .users_of(&path)
                             .any(|vm| vm.id.to_string() != self.vm.id)

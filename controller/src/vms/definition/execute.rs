@@ -1,5 +1,6 @@
 //! Carries out the plan for a VM.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bellwether_core::State;
@@ -13,57 +14,82 @@ use bellwether_types::TaskId;
 use bellwether_types::vm::Os;
 use futures::TryStreamExt;
 use tokio::time::timeout;
-use tonic::Status;
 
 use super::plan::{Goal, Plan, or};
 use crate::base::commit::{commit, until};
+use crate::base::controller::Controller;
+use crate::base::error::Error;
 use crate::base::rpc::BoxStream;
-use crate::scope::handler::AdminApi;
+use crate::scope::lookup::{find_node, find_vm};
+use crate::scope::{Requester, Scope};
+use crate::storage::volumes::{create_disk, find_volume};
+use crate::vms::definition::defined_vm;
+use crate::vms::deletion::purge_vm;
+use crate::vms::devices::resize_volume;
+use crate::vms::disk_move::move_disk;
+use crate::vms::lifecycle::{
+    discard_vm, pause_vm, restore_vm, resume_vm, save_vm, shutdown_vm, start_vm, stop_vm,
+    vm_by_name,
+};
+use crate::vms::profile::edit_vm;
+use crate::vms::provision::provision_vm;
+use crate::vms::rules::set_vm;
 
 const DEFAULT_MEMORY_MIB: u64 = 1024;
 const BUSY_WAIT_MAX: Duration = Duration::from_secs(600);
 
-pub async fn run(api: &AdminApi, mut request: v1::DefineVmRequest) -> Result<v1::VmPlan, Status> {
-    await_earlier_work(api, &request).await?;
-    let mut plan = Plan::new(api, &request).await?;
-    plan.check(api, &request)?;
+pub async fn run(
+    controller: &Arc<Controller>,
+    requester: &Requester,
+    mut request: v1::DefineVmRequest,
+) -> Result<v1::VmPlan, Error> {
+    await_earlier_work(controller, &requester.scope, &request).await?;
+    let mut plan = Plan::new(controller, requester, &request).await?;
+    plan.check(controller, requester, &request)?;
     let (changes, mut notes) = (plan.found.0.clone(), Vec::new());
     if changes.is_empty() {
         return Ok(plan.into_message());
     }
     request.vm.clone_from(&plan.vm.id);
     if plan.is_new() {
-        let created = create(api, plan, request.definition.clone().unwrap_or_default()).await?;
+        let created =
+            create(controller, requester, plan, request.definition.clone().unwrap_or_default())
+                .await?;
         (request.vm, notes) = (created.vm_id, created.notes);
-        plan = Plan::new(api, &request).await?;
-        plan.check(api, &request)?;
+        plan = Plan::new(controller, requester, &request).await?;
+        plan.check(controller, requester, &request)?;
     }
     let goal = plan.goal;
     // Stop first and start last, so that hardware changes take effect.
     if matches!(goal, Some(Goal::Stopped | Goal::Absent)) {
-        set_power(api, &request, goal).await?;
+        set_power(controller, requester, &request, goal).await?;
     }
     if goal == Some(Goal::Absent) {
         // An empty list would select all disks.
         let only_disks = [request.delete_disks, vec![String::new()]].concat();
-        let purged = api
-            .needing(Permission::VmDelete)
-            .purge_vm(v1::PurgeRequest { vm: request.vm, only_disks })
-            .await?;
+        let deleting = requester.needing(Permission::VmDelete);
+        let purge = v1::PurgeRequest { vm: request.vm, only_disks };
+        let purged = purge_vm(controller, &deleting, purge).await?;
         notes.extend(purged.kept_disks.iter().map(|name| format!("disk {name} is kept")));
         return Ok(v1::VmPlan { changes, notes, ..Default::default() });
     }
-    notes.extend(Box::pin(change(api, plan)).await?);
-    set_power(api, &request, goal).await?;
-    let after = Plan::new(api, &request).await?.into_message();
+    notes.extend(Box::pin(change(controller, requester, plan)).await?);
+    set_power(controller, requester, &request, goal).await?;
+    let after = Plan::new(controller, requester, &request).await?.into_message();
     notes.extend(after.changes.iter().map(|it| format!("still differs: {it}")));
     Ok(v1::VmPlan { changes, notes: [notes, after.notes].concat(), ..after })
 }
 
 /// Waits for a failover, and for what an interrupted request has begun.
-async fn await_earlier_work(api: &AdminApi, request: &v1::DefineVmRequest) -> Result<(), Status> {
-    let (id, wanted) =
-        (api.defined_vm(request)?.map(|vm| vm.id), request.definition.clone().unwrap_or_default());
+async fn await_earlier_work(
+    controller: &Controller,
+    scope: &Scope,
+    request: &v1::DefineVmRequest,
+) -> Result<(), Error> {
+    let (id, wanted) = (
+        defined_vm(controller, scope, request)?.map(|vm| vm.id),
+        request.definition.clone().unwrap_or_default(),
+    );
     let target = id.map_or(Target::NewVm(wanted.name().into()), Target::Vm);
     let is_idle = |state: &State| {
         let mut disks =
@@ -75,28 +101,27 @@ async fn await_earlier_work(api: &AdminApi, request: &v1::DefineVmRequest) -> Re
             || disks.any(|(_, it)| it.state == VolumeState::Creating);
         (!is_busy).then_some(())
     };
-    let busy = |_| {
-        Status::failed_precondition("the VM has been busy for ten minutes; see `bell task list`")
-    };
-    timeout(BUSY_WAIT_MAX, until(&api.controller, is_idle)).await.map_err(busy)?
+    let busy = |_| Error::refused("the VM has been busy for ten minutes; see `bell task list`");
+    timeout(BUSY_WAIT_MAX, until(controller, is_idle)).await.map_err(busy)?
 }
 
-async fn result_of(stream: BoxStream<v1::WorkProgress>) -> Result<v1::WorkProgress, Status> {
+async fn result_of(stream: BoxStream<v1::WorkProgress>) -> Result<v1::WorkProgress, Error> {
     stream.try_fold(v1::WorkProgress::default(), |_, next| async { Ok(next) }).await
 }
 
-async fn finish(api: &AdminApi, task: u64) -> Result<(), Status> {
+async fn finish(controller: &Controller, task: u64) -> Result<(), Error> {
     let outcome = |state: &State| {
         state.tasks.get(&TaskId(task)).map_or(Some(Ok(())), |it| it.outcome.clone())
     };
-    until(&api.controller, outcome).await?.map_err(Status::failed_precondition)
+    until(controller, outcome).await?.map_err(Error::refused)
 }
 
 async fn create(
-    api: &AdminApi,
+    controller: &Arc<Controller>,
+    requester: &Requester,
     plan: Plan,
     wanted: v1::VmDefinition,
-) -> Result<v1::WorkProgress, Status> {
+) -> Result<v1::WorkProgress, Error> {
     let preset = Os::from_word(wanted.os())
         .map(|os| v1::Hardware { secure_boot: os.has_secure_boot(), ..(&os.hardware()).into() });
     let preset = preset.unwrap_or_default();
@@ -112,7 +137,7 @@ async fn create(
     };
     let mut disks = plan.hardware.add_disks;
     if let Some(cd) = plan.hardware.cdrom {
-        let path = api.find_volume(VolumeKind::Image, &cd.image)?.path;
+        let path = find_volume(controller, &requester.scope, VolumeKind::Image, &cd.image)?.path;
         disks.push(v1::Disk {
             path,
             format: "raw".into(),
@@ -122,10 +147,10 @@ async fn create(
         });
     }
     if !wanted.possible_owners.is_empty() {
-        api.scope.check_may_place()?;
+        requester.scope.check_may_place()?;
     }
     let owners =
-        wanted.possible_owners.iter().map(|name| api.find_node(name).map(|node| node.id.0));
+        wanted.possible_owners.iter().map(|name| find_node(controller, name).map(|node| node.id.0));
     let spec = v1::VmSpec {
         possible_owners: owners.collect::<Result<_, _>>()?,
         name: wanted.name().into(),
@@ -159,20 +184,28 @@ async fn create(
         keep_running: true,
         ..Default::default()
     };
-    result_of(api.needing(Permission::VmCreate).provision_vm(request).await?).await
+    let creating = requester.needing(Permission::VmCreate);
+    result_of(provision_vm(controller, &creating, request).await?).await
 }
 
 /// Returns notes for the operator.
-async fn change(api: &AdminApi, plan: Plan) -> Result<Vec<String>, Status> {
+async fn change(
+    controller: &Arc<Controller>,
+    requester: &Requester,
+    plan: Plan,
+) -> Result<Vec<String>, Error> {
     let [editing, sizing, moving] =
         [Permission::VmEdit, Permission::VolumeManage, Permission::StorageManage]
-            .map(|it| api.needing(it));
+            .map(|it| requester.needing(it));
     let sets_vm = plan.sets_vm();
     let Plan { vm: v1::Vm { id, .. }, mut edit, mut hardware, .. } = plan;
     if let Some(pool) = plan.pool {
         commit(
-            &api.controller,
-            Change::Pool(PoolChange::Assign { vm: api.find_vm(&id)?.id, pool }),
+            controller,
+            Change::Pool(PoolChange::Assign {
+                vm: find_vm(controller, &requester.scope, &id)?.id,
+                pool,
+            }),
         )
         .await?;
     }
@@ -181,80 +214,95 @@ async fn change(api: &AdminApi, plan: Plan) -> Result<Vec<String>, Status> {
     // Each change of settings returns the same notes.
     let mut notes = Vec::new();
     if edit != Default::default() {
-        notes = editing.edit_vm(v1::EditVmRequest { vm: id.clone(), ..edit }).await?.notes;
+        notes = edit_vm(controller, &editing, v1::EditVmRequest { vm: id.clone(), ..edit })
+            .await?
+            .notes;
     }
     for growth in plan.growths {
-        sizing.resize_volume(growth).await?;
+        resize_volume(controller, &sizing, growth).await?;
     }
     let mut new_disks = plan.new_disks.into_iter();
     for disk in &mut hardware.add_disks {
         if disk.path.is_empty()
             && let Some(new) = new_disks.next()
         {
-            let new = v1::NewDisk { pool: api.find_vm(&id)?.profile.pool, ..new };
-            disk.path =
-                result_of(sizing.create_disk(new).await?).await?.volume.unwrap_or_default().path;
+            let new = v1::NewDisk {
+                pool: find_vm(controller, &requester.scope, &id)?.profile.pool,
+                ..new
+            };
+            disk.path = result_of(create_disk(controller, &sizing, new).await?)
+                .await?
+                .volume
+                .unwrap_or_default()
+                .path;
         }
     }
     if sets_vm {
         let (name, changes, hardware) =
             (plan.name.unwrap_or_default(), Some(plan.rules), Some(hardware));
         let request = v1::SetVmRequest { vm: id.clone(), name, changes, hardware };
-        let reply = editing.set_vm(request, api.by.clone()).await?;
-        finish(api, reply.task).await?;
+        let reply = set_vm(controller, &editing, request, requester.by.clone()).await?;
+        finish(controller, reply.task).await?;
         notes = reply.notes;
     }
     for request in plan.moves {
         let request = v1::MoveDiskRequest { vm: id.clone(), keep_running: true, ..request };
-        let moved = result_of(moving.move_disk(request).await?).await?;
-        finish(api, moved.move_task).await?;
+        let moved = result_of(move_disk(controller, &moving, request).await?).await?;
+        finish(controller, moved.move_task).await?;
         notes.extend(moved.move_notes);
     }
     if fault_tolerance.is_some() {
         let request = v1::EditVmRequest { vm: id, fault_tolerance, ..Default::default() };
-        notes.extend(editing.edit_vm(request).await?.notes);
+        notes.extend(edit_vm(controller, &editing, request).await?.notes);
         notes.dedup();
     }
     Ok(notes)
 }
 
 async fn set_power(
-    api: &AdminApi,
+    controller: &Controller,
+    requester: &Requester,
     request: &v1::DefineVmRequest,
     goal: Option<Goal>,
-) -> Result<(), Status> {
+) -> Result<(), Error> {
     let Some(goal) = goal else { return Ok(()) };
-    let (now, api) =
-        (api.vm(&request.vm)?.vm.unwrap_or_default(), api.needing(Permission::VmPower));
-    let (vm, by) = (|| request.vm.clone(), || api.by.clone());
+    let now = vm_by_name(controller, &requester.scope, &request.vm)?.vm.unwrap_or_default();
+    let powering = requester.needing(Permission::VmPower);
+    let (vm, by) = (|| request.vm.clone(), || powering.by.clone());
     let start = v1::StartVmRequest { vm: vm(), node: String::new() };
     let stops = matches!(goal, Goal::Stopped | Goal::Absent);
     // Every state is reached through `running`, so that a guest can shut down without a loss.
     let woken = match now.desired.as_str() {
         "stopped" if stops => return Ok(()),
         "saved" if stops && request.force => {
-            return finish(&api, api.discard_vm(v1::VmRequest { vm: vm() }, by()).await?.task)
-                .await;
+            return finish(
+                controller,
+                discard_vm(controller, &powering, v1::VmRequest { vm: vm() }, by()).await?.task,
+            )
+            .await;
         }
-        "stopped" => api.start_vm(start, by()).await?,
-        "saved" => api.restore_vm(start, by()).await?,
+        "stopped" => start_vm(controller, &powering, start, by()).await?,
+        "saved" => restore_vm(controller, &powering, start, by()).await?,
         _ => v1::VmReply::default(),
     };
-    finish(&api, woken.task).await?;
+    finish(controller, woken.task).await?;
     let must_run = matches!(goal, Goal::Running | Goal::Saved) || (stops && !request.force);
     if must_run && (now.state == "paused" || now.desired == "saved") {
-        api.resume_vm(v1::VmRequest { vm: vm() }).await?;
+        resume_vm(controller, &powering, v1::VmRequest { vm: vm() }).await?;
     }
     let reply = match goal {
         Goal::Running => return Ok(()),
-        Goal::Paused => api.pause_vm(v1::VmRequest { vm: vm() }).await?,
-        Goal::Saved => api.save_vm(v1::SaveVmRequest { vm: vm(), compress: false }, by()).await?,
+        Goal::Paused => pause_vm(controller, &powering, v1::VmRequest { vm: vm() }).await?,
+        Goal::Saved => {
+            save_vm(controller, &powering, v1::SaveVmRequest { vm: vm(), compress: false }, by())
+                .await?
+        }
         Goal::Stopped | Goal::Absent if request.force => {
-            api.stop_vm(v1::StopVmRequest { vm: vm() }, by()).await?
+            stop_vm(controller, &powering, v1::StopVmRequest { vm: vm() }, by()).await?
         }
         Goal::Stopped | Goal::Absent => {
-            api.shutdown_vm(v1::StopVmRequest { vm: vm() }, by()).await?
+            shutdown_vm(controller, &powering, v1::StopVmRequest { vm: vm() }, by()).await?
         }
     };
-    finish(&api, reply.task).await
+    finish(controller, reply.task).await
 }

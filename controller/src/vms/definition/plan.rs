@@ -10,9 +10,17 @@ use bellwether_proto::v1;
 use bellwether_schema::compare::{Differences, pairs, spelled_out};
 use bellwether_types::encryption::is_encrypted;
 use bellwether_types::text::excerpt;
-use tonic::Status;
 
-use crate::scope::handler::AdminApi;
+use crate::base::commit::require_tasks;
+use crate::base::controller::Controller;
+use crate::base::error::Error;
+use crate::scope::Requester;
+use crate::scope::censor::censored;
+use crate::scope::lookup::find_vm;
+use crate::vms::definition::defined_vm;
+use crate::vms::deletion::precheck_deletion;
+use crate::vms::profile::describe_vm;
+use crate::vms::settings::get_vm_settings;
 
 const DEVICES_MAX: usize = 16;
 
@@ -60,35 +68,39 @@ macro_rules! compare {
 pub(super) use compare;
 
 impl Plan {
-    pub async fn new(api: &AdminApi, request: &v1::DefineVmRequest) -> Result<Self, Status> {
-        api.require_tasks()?;
+    pub async fn new(
+        controller: &Controller,
+        requester: &Requester,
+        request: &v1::DefineVmRequest,
+    ) -> Result<Self, Error> {
+        require_tasks(controller)?;
         let (mut plan, mut wanted) =
             (Self::default(), request.definition.clone().unwrap_or_default());
         if wanted.disks.len().max(wanted.nics.len()) > DEVICES_MAX {
-            return Err(Status::invalid_argument(format!(
+            return Err(Error::invalid(format!(
                 "a definition has at most {DEVICES_MAX} disks or NICs"
             )));
         }
         let (mut state, mut rules) = ("absent".to_owned(), v1::VmChanges::default());
         let mut is_elsewhere = false;
-        if let Some(vm) = api.defined_vm(request)? {
-            let settings = api
-                .get_vm_settings(v1::VmRequest { vm: vm.id.to_string() })
-                .await?
-                .vm
-                .unwrap_or_default();
-            plan.vm = api.describe(&api.controller.state(), &vm);
+        if let Some(vm) = defined_vm(controller, &requester.scope, request)? {
+            let settings =
+                get_vm_settings(controller, requester, v1::VmRequest { vm: vm.id.to_string() })
+                    .await?
+                    .vm
+                    .unwrap_or_default();
+            plan.vm = describe_vm(controller, &requester.scope, &controller.state(), &vm);
             plan.spec = spelled_out(&plan.vm, &settings.spec.unwrap_or_default());
             // Like the other settings, the CD counts as it will be after the next stop.
             let cd = cd_in(&changed(&vm, &vm.changes).spec, false);
             let image =
-                cd.and_then(|it| Some(api.controller.state().volume_at(&it.path)?.name.clone()));
+                cd.and_then(|it| Some(controller.state().volume_at(&it.path)?.name.clone()));
             plan.vm.cdrom_image = image.unwrap_or_default();
             rules = settings.rules.unwrap_or_default();
             state =
                 if plan.vm.state == "paused" { &plan.vm.state } else { &plan.vm.desired }.clone();
             // While the other site runs the VM, its copy here is meant to be stopped.
-            is_elsewhere = !api.controller.state().is_owned(vm.id);
+            is_elsewhere = !controller.state().is_owned(vm.id);
             if wanted.state() == "running" && is_elsewhere {
                 state = "running".into();
             }
@@ -104,18 +116,25 @@ impl Plan {
                 .iter()
                 .filter(|(path, _)| request.delete_disks.contains(path));
             plan.found.0.extend(doomed.map(|(_, name)| format!("delete disk {name}")));
-            plan.check_deletion(api);
+            plan.check_deletion(controller, requester);
             return Ok(plan);
         }
         let is_given =
             |key: &str, count: usize| count > 0 || request.clear.iter().any(|it| it == key);
-        let is_id = |word: &String| api.find_vm(word).is_ok_and(|vm| vm.spec.name != *word);
+        let is_id = |word: &String| {
+            find_vm(controller, &requester.scope, word).is_ok_and(|vm| vm.spec.name != *word)
+        };
         if wanted.start_after.iter().any(is_id) {
             plan.problem = Some("`start_after` has an ID; give the VM's name".into());
         }
         plan.compare_settings(&wanted);
         plan.compare_lists(&wanted, rules, is_given);
-        plan.compare_disks(api, &wanted, is_given("disks", wanted.disks.len()));
+        plan.compare_disks(
+            controller,
+            &requester.scope,
+            &wanted,
+            is_given("disks", wanted.disks.len()),
+        );
         plan.compare_nics(&wanted.nics, is_given("nics", wanted.nics.len()));
         if let Some(Err(refused)) = plan.name.as_ref().map(|name| check_name("VM", name)) {
             plan.problem = Some(refused.text);
@@ -130,11 +149,11 @@ impl Plan {
     }
 
     /// Finds what would refuse the deletion only after the VM was stopped for it.
-    fn check_deletion(&mut self, api: &AdminApi) {
+    fn check_deletion(&mut self, controller: &Controller, requester: &Requester) {
         let Ok(id) = self.vm.id.parse() else { return };
-        if let Err(status) = api.precheck_deletion(id, &[]) {
+        if let Err(error) = precheck_deletion(controller, requester, id, &[]) {
             // A plan is a reply, so nothing else hides what the caller may not see.
-            self.problem = Some(api.censor(status).message().to_owned());
+            self.problem = Some(censored(controller, &requester.scope, error).message().to_owned());
         }
     }
 
@@ -235,16 +254,21 @@ impl Plan {
     }
 
     /// Refuses the plan as a whole, before its first step.
-    pub fn check(&self, api: &AdminApi, request: &v1::DefineVmRequest) -> Result<(), Status> {
+    pub fn check(
+        &self,
+        controller: &Controller,
+        requester: &Requester,
+        request: &v1::DefineVmRequest,
+    ) -> Result<(), Error> {
         let (is_deleted, mut pool) = (self.goal == Some(Goal::Absent), self.vm.pool.clone());
         let (exists, is_off) = (!self.is_new(), self.is_new() || self.vm.desired == "stopped");
         if !exists && self.goal.is_some() {
-            if !api.scope.rights().has_anywhere(Permission::VmCreate) {
-                api.scope.require(Permission::VmCreate, "", "creating a VM")?;
+            if !requester.scope.rights().has_anywhere(Permission::VmCreate) {
+                requester.scope.require(Permission::VmCreate, "", "creating a VM")?;
             }
-            let scope = api.needing(Permission::VmCreate).scope;
+            let scope = requester.needing(Permission::VmCreate).scope;
             pool = scope
-                .pool_for_new(&api.controller.state(), self.pool.as_deref().unwrap_or_default())?;
+                .pool_for_new(&controller.state(), self.pool.as_deref().unwrap_or_default())?;
         }
         let powers =
             self.goal.is_some_and(|it| !(is_off && matches!(it, Goal::Stopped | Goal::Absent)));
@@ -265,9 +289,9 @@ impl Plan {
             (powers, Permission::VmPower, &pool, "starting or stopping a VM"),
         ];
         for (_, permission, pool, action) in needs.into_iter().filter(|it| it.0) {
-            api.scope.require(permission, pool, action)?;
+            requester.scope.require(permission, pool, action)?;
         }
-        self.problem.clone().map_or(Ok(()), |text| Err(Status::failed_precondition(text)))
+        self.problem.clone().map_or(Ok(()), |text| Err(Error::refused(text)))
     }
 
     pub fn into_message(self) -> v1::VmPlan {
@@ -312,14 +336,14 @@ fn needs_pc(it: &v1::VmDefinition) -> bool {
         || it.nics.iter().any(|nic| nic.model() == "e1000")
 }
 
-fn parse_goal(word: &str) -> Result<Goal, Status> {
+fn parse_goal(word: &str) -> Result<Goal, Error> {
     match word {
         "running" => Ok(Goal::Running),
         "stopped" => Ok(Goal::Stopped),
         "paused" => Ok(Goal::Paused),
         "saved" => Ok(Goal::Saved),
         "absent" => Ok(Goal::Absent),
-        _ => Err(Status::invalid_argument(format!(
+        _ => Err(Error::invalid(format!(
             "unknown state `{}`; give running, stopped, paused, saved or absent",
             excerpt(word)
         ))),
