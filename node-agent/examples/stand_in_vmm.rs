@@ -11,13 +11,14 @@
 
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bellwether_claim::{Claim, ClaimRecord};
 use bellwether_proto::v1;
 use bellwether_proto::v1::vmm_server::{Vmm, VmmServer};
 use bellwether_types::{Epoch, NodeId};
 use futures::{Stream, StreamExt};
+use parking_lot::Mutex;
 use tokio::net::UnixListener;
 use tokio_stream::wrappers::UnixListenerStream;
 use tonic::{Request, Response, Status, Streaming};
@@ -40,12 +41,8 @@ struct StandIn {
 }
 
 impl StandIn {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn has_fault(&self, what: &str) -> bool {
-        let state = self.lock();
+        let state = self.state.lock();
         let cmdline = state.created.spec.as_ref().map_or("", |spec| spec.cmdline.as_str());
         cmdline.split(' ').any(|word| word == what)
     }
@@ -111,22 +108,22 @@ type Answered<T> = Result<Response<T>, Status>;
 #[tonic::async_trait]
 impl Vmm for StandIn {
     async fn status(&self, _: Request<v1::StatusRequest>) -> Answered<v1::VmmStatus> {
-        Ok(Response::new(self.lock().status()))
+        Ok(Response::new(self.state.lock().status()))
     }
 
     async fn create(&self, request: Request<v1::CreateRequest>) -> Answered<v1::VmmStatus> {
-        self.lock().created = request.into_inner();
+        self.state.lock().created = request.into_inner();
         if self.has_fault("create=refused") {
             return Err(Status::invalid_argument("kernel `/k`: no PVH entry"));
         }
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.needs(&["empty"])?;
         state.state = "created";
         Ok(Response::new(state.status()))
     }
 
     async fn lock(&self, request: Request<v1::LockRequest>) -> Answered<v1::VmmStatus> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.needs(&["created", "loaded"])?;
         state.take_claim(request.into_inner().epoch)?;
         Ok(Response::new(state.status()))
@@ -134,11 +131,11 @@ impl Vmm for StandIn {
 
     async fn load(&self, _: Request<v1::LoadRequest>) -> Answered<v1::LoadReply> {
         if self.has_fault("load=mute") {
-            self.lock().state = "loaded";
+            self.state.lock().state = "loaded";
             std::fs::write(self.exit_file.with_file_name("loaded"), "")?;
             std::future::pending::<()>().await;
         }
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.needs(&["created"])?;
         state.state = "loaded";
         Ok(Response::new(v1::LoadReply { status: Some(state.status()), load_us: 7 }))
@@ -149,15 +146,15 @@ impl Vmm for StandIn {
             std::future::pending::<()>().await;
         }
         let epoch = request.into_inner().epoch;
-        let late = format!("late={}", self.lock().state);
-        if self.has_fault(&late) && self.lock().late.replace(epoch).is_none() {
+        let late = format!("late={}", self.state.lock().state);
+        if self.has_fault(&late) && self.state.lock().late.replace(epoch).is_none() {
             std::fs::write(self.exit_file.with_file_name("starting"), "")?;
             std::future::pending::<()>().await;
         }
         if self.has_fault("start=superseded") {
             return Err(Status::aborted("superseded by a higher epoch"));
         }
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if let Some(earlier) = state.late.take() {
             state.start(earlier)?;
         }
@@ -167,21 +164,21 @@ impl Vmm for StandIn {
     }
 
     async fn pause(&self, _: Request<v1::PauseRequest>) -> Answered<v1::VmmStatus> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.needs(&["running"])?;
         (state.state, state.reason) = ("paused", "administrator".into());
         Ok(Response::new(state.status()))
     }
 
     async fn resume(&self, _: Request<v1::ResumeRequest>) -> Answered<v1::VmmStatus> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.needs(&["paused"])?;
         (state.state, state.reason) = ("running", String::new());
         Ok(Response::new(state.status()))
     }
 
     async fn hand_over(&self, _: Request<v1::HandOverRequest>) -> Answered<v1::VmmStatus> {
-        let state = self.lock();
+        let state = self.state.lock();
         state.needs(&["sealed"])?;
         Ok(Response::new(state.status()))
     }
@@ -196,7 +193,7 @@ impl Vmm for StandIn {
             std::future::pending::<()>().await;
         }
         let request = request.into_inner();
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.needs(&["running", "paused"])?;
         let name = format!("{}.{}.{}.state", state.created.vm_id, state.epoch, request.generation);
         let path = Path::new(&request.directory).join(name);
@@ -218,7 +215,7 @@ impl Vmm for StandIn {
             std::future::pending::<()>().await;
         }
         self.exit("stopped")?;
-        self.lock().claim = None;
+        self.state.lock().claim = None;
         // Exit from another task, which yields first, so that the reply has a chance to be sent.
         tokio::spawn(async {
             tokio::task::yield_now().await;
@@ -228,7 +225,7 @@ impl Vmm for StandIn {
     }
 
     async fn shutdown(&self, _: Request<v1::ShutdownRequest>) -> Answered<v1::VmmStatus> {
-        let status = self.lock().status();
+        let status = self.state.lock().status();
         self.exit("guest-shutdown")?;
         tokio::spawn(async {
             tokio::task::yield_now().await;
@@ -304,7 +301,7 @@ impl Vmm for StandIn {
     }
 
     async fn abort_pre_copy(&self, _: Request<v1::AbortPreCopyRequest>) -> Answered<v1::VmmStatus> {
-        Ok(Response::new(self.lock().status()))
+        Ok(Response::new(self.state.lock().status()))
     }
 
     type ConsoleStream = Outputs;

@@ -7,13 +7,13 @@
 //! ```
 
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 
 use bellwether_agent_core::Stamp;
 use bellwether_fencer::facts::{Bound, Facts};
 use bellwether_fencer::fencer::GRANT_FILE;
 use bellwether_lease::{LeaseError, LeasePage};
 use bellwether_proto::v1;
+use parking_lot::Mutex;
 
 /// The fencer's directory, as this agent uses it.
 #[derive(Debug)]
@@ -68,7 +68,7 @@ impl Fencing {
     }
 
     fn write(&self, term: u64, deadline_ns: u64) -> Result<(), LeaseError> {
-        let mut page = self.page.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut page = self.page.lock();
         let page = match &mut *page {
             Some(page) => page,
             none => none.insert(LeasePage::open_for_grants(&self.directory.join(GRANT_FILE))?),

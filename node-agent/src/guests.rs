@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
@@ -17,6 +17,7 @@ use bellwether_proto::v1::{
 };
 use bellwether_types::{Epoch, VmId};
 use futures::StreamExt;
+use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 use tonic::{Request, Response, Status};
 
@@ -62,7 +63,7 @@ impl HostGuests for GuestsService {
         let SyncGuestsRequest { guests, cpu } = request.into_inner();
         let (registry, applied) = (Arc::clone(&self.registry), Arc::clone(&self.applied));
         let found = tokio::task::spawn_blocking(move || {
-            let mut applied = applied.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut applied = applied.lock();
             apply_cpu(registry.node(), &cpu, &mut applied)?;
             find_sockets(&registry.node().runtime, guests)
         });

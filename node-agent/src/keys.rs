@@ -5,7 +5,6 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use bellwether_broker::fs;
@@ -15,6 +14,7 @@ use bellwether_proto::v1;
 use bellwether_proto::v1::node_keys_client::NodeKeysClient;
 use bellwether_types::encryption::{KeyId, key_path};
 use bellwether_volume::{Context, Result, Target, part_path};
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -78,7 +78,7 @@ impl Keys {
 
     /// The key file is read each time, so that the readiness tests notice its loss.
     fn read(&self, id: KeyId, path: &Path) -> io::Result<DiskKey> {
-        let known = || self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = || self.known.lock();
         let mut content = key_file::read(path)?;
         if content.is_empty() {
             fs::stat(path)?;

@@ -3,10 +3,10 @@
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 /// A result that nobody has collected for this long is out of date.
@@ -59,7 +59,7 @@ impl<T: Clone + Send + Sync + 'static> Lookups<T> {
     }
 
     fn change<R>(&self, change: impl FnOnce(&mut HashMap<PathBuf, Pending<T>>) -> R) -> R {
-        change(&mut self.pending.lock().unwrap_or_else(PoisonError::into_inner))
+        change(&mut self.pending.lock())
     }
 }
 

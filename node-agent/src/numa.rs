@@ -4,9 +4,9 @@
 //! other nodes when that one is full, so a wrong choice costs speed and never the VM.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::{fs, io};
 
+use parking_lot::Mutex;
 use rustix::process::Pid;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
@@ -37,7 +37,7 @@ impl Numa {
 
     /// Binds a new VMM to the node with the most memory that no VM has taken. Threads that it starts later inherit that.
     pub fn place(&self, runtime: &RuntimeDir, home: &Home, pid: u32) -> io::Result<()> {
-        let nodes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let nodes = self.0.lock();
         let Some(spec) = (nodes.len() > 1).then(|| hardware::read(home).0).flatten() else {
             return Ok(());
         };

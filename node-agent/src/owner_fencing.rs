@@ -8,11 +8,12 @@ mod mounts;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bellwether_claim::is_cephfs;
 use bellwether_member::write_atomic;
 use bellwether_proto::v1;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use self::mounts::Mount;
@@ -67,7 +68,7 @@ impl OwnerFencing {
     }
 
     fn passed(&self, table: &str) -> Vec<PathBuf> {
-        let results = lock(&self.results);
+        let results = self.results.lock();
         let passed = results.iter().filter(|(_, it)| it.problem.is_none() && it.is_current(table));
         passed.map(|(root, _)| root.clone()).collect()
     }
@@ -75,7 +76,7 @@ impl OwnerFencing {
     /// The fencing method of the default storage and of each storage that was probed. Does not block.
     pub fn report(&self, default: Option<PathBuf>) -> Vec<v1::StorageFencing> {
         let table = mount_table();
-        let results = lock(&self.results).clone();
+        let results = self.results.lock().clone();
         let default = default.map(|root| (self.real_path(&root), root));
         let default_root = default.as_ref().map(|(_, root)| root.clone());
         // Report only storages whose mount is unchanged since they were probed. The others may have been removed from
@@ -90,21 +91,21 @@ impl OwnerFencing {
     /// Resolves a path's symbolic links without blocking. It returns the path unchanged until a background thread has
     /// the result.
     fn real_path(&self, root: &Path) -> PathBuf {
-        let mut known = lock(&self.real_paths);
+        let mut known = self.real_paths.lock();
         if let Some(real_path) = known.get(root) {
             return real_path.clone().unwrap_or_else(|| root.to_owned());
         }
         known.insert(root.to_owned(), None);
         let (paths, path) = (Arc::clone(&self.real_paths), root.to_owned());
         tokio::task::spawn_blocking(move || match path.canonicalize() {
-            Ok(real_path) => lock(&paths).insert(path, Some(real_path)),
-            Err(_) => lock(&paths).remove(&path),
+            Ok(real_path) => paths.lock().insert(path, Some(real_path)),
+            Err(_) => paths.lock().remove(&path),
         });
         root.to_owned()
     }
 
     fn describe(&self, table: &str, root: &Path, real_path: &Path) -> v1::StorageFencing {
-        let probed = lock(&self.results).get(root).filter(|it| it.is_current(table)).cloned();
+        let probed = self.results.lock().get(root).filter(|it| it.is_current(table)).cloned();
         let real_path = probed.as_ref().map_or(real_path, |it| &it.real_path);
         let mount = Mount::of(table, real_path);
         let (method, reason) = match (&mount, self.off, &probed) {
@@ -143,8 +144,8 @@ impl OwnerFencing {
         outcome: Option<Result<(), String>>,
     ) -> v1::StorageFencing {
         if let (Some(outcome), Some(mount)) = (outcome, Mount::of(table, real_path)) {
-            let _saving = lock(&self.saving);
-            let mut results = lock(&self.results);
+            let _saving = self.saving.lock();
+            let mut results = self.results.lock();
             if results.len() >= RESULTS_MAX {
                 results.retain(|_, probed| probed.is_current(table));
             }
@@ -170,10 +171,6 @@ impl Probed {
 
 fn mount_table() -> String {
     bellwether_broker::fs::mount::mount_table().unwrap_or_default()
-}
-
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -1,12 +1,13 @@
 //! All VMs of this node: routes commands to their owner tasks, and adopts the VMMs that an earlier agent left.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bellwether_agent_core::{AgentCommand, Durable, Leftover, Refusal, Stamped};
 use bellwether_types::{BootId, ClusterId, Epoch, VmId};
 use futures::StreamExt;
+use parking_lot::Mutex;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot, watch};
 use tonic::Status;
@@ -96,7 +97,7 @@ impl Registry {
     async fn adopt_one(&self, vm: VmId, durable: Durable, body: Body) {
         let (handle, mut owner, inbox) = self.make(vm, durable);
         owner::adopt(&mut owner, body).await;
-        self.lock().insert(vm, handle);
+        self.owners.lock().insert(vm, handle);
         tokio::spawn(owner::run(owner, inbox));
     }
 
@@ -107,14 +108,10 @@ impl Registry {
         (Handle { inbox: sender, releases: Arc::new(releases) }, owner, inbox)
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, HashMap<VmId, Handle>> {
-        self.owners.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns the handle of the async task that executes a VM's commands. The task is created, and the VM's floor is
     /// read, only on first use, because a node may have floors for very many past VMs.
     fn handle(&self, vm: VmId) -> Result<Handle, RuntimeError> {
-        let mut owners = self.lock();
+        let mut owners = self.owners.lock();
         if let Some(handle) = owners.get(&vm) {
             return Ok(handle.clone());
         }

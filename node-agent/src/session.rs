@@ -3,7 +3,6 @@
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bellwether_agent_core::{
@@ -13,6 +12,7 @@ use bellwether_agent_core::{
 use bellwether_lease::{LeaseError, LeasePage};
 use bellwether_proto::v1;
 use bellwether_types::{BootId, Epoch, NodeId, VmId};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::clock;
@@ -76,13 +76,9 @@ impl NodeSession {
         Self { inner: Mutex::new(inner), answers: watch::Sender::new(0) }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records a successful registration.
     pub fn registered(&self, lease_ms: u64, storage: &str) {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         inner.lease_ms = lease_ms;
         inner.storage = (!storage.is_empty()).then(|| storage.into());
         inner.last_contact = Some(clock::now());
@@ -90,29 +86,29 @@ impl NodeSession {
 
     /// Takes over what an earlier agent of this boot had learned. That is no contact with a controller.
     pub(crate) fn restore(&self, storage: PathBuf, handover_hold: HandoverHold) {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         inner.storage = Some(storage);
         inner.handover_hold = handover_hold;
     }
 
     pub(crate) fn handover_hold(&self) -> HandoverHold {
-        self.lock().handover_hold.clone()
+        self.inner.lock().handover_hold.clone()
     }
 
     /// The cluster's storage; none before the first registration of this boot.
     pub fn storage(&self) -> Option<PathBuf> {
-        self.lock().storage.clone()
+        self.inner.lock().storage.clone()
     }
 
     /// Records the pulse of a reply that a quorum has confirmed.
     pub fn record_pulse(&self, pulse: Pulse) {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         inner.pulse = inner.pulse.max(Some(pulse));
     }
 
     /// The latest pulse from a quorum.
     pub fn pulse(&self) -> Option<Pulse> {
-        self.lock().pulse
+        self.inner.lock().pulse
     }
 
     /// Records, from the reply to a renewal, how long this node must not hand its VMs over because failover is
@@ -120,56 +116,56 @@ impl NodeSession {
     pub fn record_handover_hold(&self, reply: &v1::RenewReply) {
         let vms = reply.vm_handover_holds_ms.iter();
         let vms_ms = vms.filter_map(|(vm, ms)| Some((vm.parse().ok()?, *ms))).collect();
-        self.lock().handover_hold =
+        self.inner.lock().handover_hold =
             HandoverHold { received_at: clock::now(), all_ms: reply.handover_hold_ms, vms_ms };
     }
 
     pub fn is_handover_held(&self, vm: VmId) -> bool {
-        self.lock().handover_hold.covers(vm, clock::now())
+        self.inner.lock().handover_hold.covers(vm, clock::now())
     }
 
     /// Sets the nodes whose heartbeats the leader wants this node to read.
     pub fn watch(&self, nodes: Vec<NodeId>) {
-        self.lock().watched = nodes;
+        self.inner.lock().watched = nodes;
     }
 
     pub fn watched(&self) -> Vec<NodeId> {
-        self.lock().watched.clone()
+        self.inner.lock().watched.clone()
     }
 
     /// Records the result of the last storage heartbeat.
     pub fn note_access(&self, access: Access) {
-        self.lock().access = Some(access);
+        self.inner.lock().access = Some(access);
     }
 
     /// Whether the last storage heartbeat was written.
     pub fn reaches_storage(&self) -> bool {
-        self.lock().access.as_ref().is_some_and(|access| access.problem.is_empty())
+        self.inner.lock().access.as_ref().is_some_and(|access| access.problem.is_empty())
     }
 
     /// The result of the last storage heartbeat, in the form that a renewal reports.
     pub fn access(&self, fencing: Vec<v1::StorageFencing>) -> Option<v1::StorageAccess> {
-        let Access { taken, problem, beats } = self.lock().access.clone()?;
+        let Access { taken, problem, beats } = self.inner.lock().access.clone()?;
         let silent_ms = clock::now().since(&taken) / 1_000_000;
         Some(v1::StorageAccess { silent_ms, problem, beats, fencing })
     }
 
     /// When a controller last answered, and the length of the lease in milliseconds.
     pub fn contact(&self) -> (Option<Stamp>, u64) {
-        let inner = self.lock();
+        let inner = self.inner.lock();
         (inner.last_contact, inner.lease_ms)
     }
 
     /// Whether a controller has answered within the length of the lease.
     pub fn is_in_touch(&self) -> bool {
-        let inner = self.lock();
+        let inner = self.inner.lock();
         let lease_ns = inner.lease_ms.saturating_mul(1_000_000);
         inner.last_contact.is_some_and(|at| clock::now().since(&at) < lease_ns)
     }
 
     /// Creates a lease request with the current time as its timestamp. Call this before sending the request.
     pub fn request(&self) -> LeaseRequest {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         let request = inner.lease.request(clock::now());
         inner.asked = request.nonce;
         request
@@ -177,13 +173,13 @@ impl NodeSession {
 
     /// The nonce of the newest request.
     pub fn newest_request(&self) -> u64 {
-        self.lock().asked
+        self.inner.lock().asked
     }
 
     /// Applies the reply to a renewal: extends the lease, and writes the new deadline to the lease page of each VM in
     /// `grants`. The pages of other VMs are left unchanged, so their deadlines expire.
     pub fn answer(&self, nonce: u64, lease_ms: u64, grants: HashMap<VmId, Epoch>) -> LeaseAnswer {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         let answer = inner.lease.answer(nonce, lease_ms);
         if answer == LeaseAnswer::NotAsked {
             return answer;
@@ -202,7 +198,7 @@ impl NodeSession {
 
     /// The node's lease and contact state for admitting a command, given the highest known term.
     pub fn admission_state(&self, term: u64) -> AdmissionState {
-        let inner = self.lock();
+        let inner = self.inner.lock();
         let now = clock::now();
         AdmissionState {
             term,
@@ -215,19 +211,19 @@ impl NodeSession {
     pub fn add_page(&self, vm: VmId, path: &Path) -> Result<(), LeaseError> {
         let page =
             if path.exists() { LeasePage::open_for_grants(path) } else { LeasePage::create(path) };
-        self.lock().pages.insert(vm, page?);
+        self.inner.lock().pages.insert(vm, page?);
         Ok(())
     }
 
     pub fn drop_page(&self, vm: VmId) {
-        self.lock().pages.remove(&vm);
+        self.inner.lock().pages.remove(&vm);
     }
 
     /// Writes a VMM's epoch to its lease page, before the guest starts. The deadline in the page is set to the end of
     /// the node's lease, or to a time long past if the node has no lease. Under the storage arbiter, the VMM reads only
     /// the epoch.
     pub fn show_epoch(&self, vm: VmId, epoch: Epoch) {
-        let inner = self.lock();
+        let inner = self.inner.lock();
         let deadline_ns = inner.deadline_ns();
         inner.write_page(vm, epoch, deadline_ns);
     }
@@ -250,7 +246,7 @@ impl NodeSession {
     }
 
     fn is_granted(&self, vm: VmId, epoch: Epoch, after: u64) -> bool {
-        let inner = self.lock();
+        let inner = self.inner.lock();
         inner.answered > after
             && inner.grants.get(&vm) == Some(&epoch)
             && inner.lease.is_live(clock::now())

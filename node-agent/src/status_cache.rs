@@ -1,11 +1,11 @@
 //! The latest observation of each VM, which this node reports to the controllers.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bellwether_agent_core::Observation;
 use bellwether_types::{VmId, VmState};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 /// When a VM boots, the node reports it early by renewing its lease ahead of schedule. The average interval between
@@ -53,7 +53,7 @@ pub struct StatusCache {
 impl StatusCache {
     /// Sets a VM's observation, or with `None` removes it.
     pub fn post(&self, vm: VmId, observation: Option<Observation>) {
-        let mut observations = self.lock();
+        let mut observations = self.observations.lock();
         let old = match observation.clone() {
             Some(new) => observations.insert(vm, new),
             None => observations.remove(&vm),
@@ -62,7 +62,7 @@ impl StatusCache {
         if old.as_ref().map(Observation::key) == observation.as_ref().map(Observation::key) {
             return;
         }
-        let mut boots = self.boots.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut boots = self.boots.lock();
         if !is_boot(old.map(|it| it.state), observation.map(|it| it.state))
             || boots.take(observations.len(), Instant::now())
         {
@@ -71,7 +71,11 @@ impl StatusCache {
     }
 
     pub fn all(&self) -> Vec<(VmId, Observation)> {
-        self.lock().iter().map(|(vm, observation)| (*vm, observation.clone())).collect()
+        self.observations
+            .lock()
+            .iter()
+            .map(|(vm, observation)| (*vm, observation.clone()))
+            .collect()
     }
 
     /// Waits for a change of state since the last call.
@@ -82,10 +86,6 @@ impl StatusCache {
     /// Asks for a renewal now.
     pub fn hurry(&self) {
         self.changed.notify_one();
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<VmId, Observation>> {
-        self.observations.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

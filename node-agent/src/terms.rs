@@ -3,10 +3,11 @@
 //!
 //! A term is persisted before anything is done under it, so that a later agent refuses the same commands.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bellwether_agent_core::Terms as Known;
 use bellwether_types::ClusterId;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::recovery::notice::Notice;
 use crate::runtime_dir::{RuntimeDir, RuntimeError};
@@ -29,14 +30,10 @@ impl Terms {
         Ok(Self { runtime, cluster, known, recovery: Mutex::default() })
     }
 
-    fn lock(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records a term, and returns the highest one once that is durable. If the write fails, the term still applies for
     /// as long as this agent lives, and the next call writes it again.
     pub fn record_term(&self, term: u64) -> Result<u64, RuntimeError> {
-        let mut known = self.lock();
+        let mut known = self.known.lock();
         if let Some(highest) = known.record_term(term) {
             self.runtime.save_term(self.cluster, highest)?;
             known.note(highest);
@@ -46,7 +43,7 @@ impl Terms {
 
     /// The last recovery of the cluster that this node knows of.
     pub(crate) fn recovery(&self) -> MutexGuard<'_, Notice> {
-        self.recovery.lock().unwrap_or_else(PoisonError::into_inner)
+        self.recovery.lock()
     }
 
     /// The term of the last recovery. A leader of a lower term is one of the controllers that the recovery replaced.
@@ -67,7 +64,7 @@ impl Terms {
 
     /// The highest term seen.
     pub fn highest(&self) -> u64 {
-        self.lock().highest()
+        self.known.lock().highest()
     }
 }
 

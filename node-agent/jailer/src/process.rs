@@ -4,7 +4,7 @@ use std::io;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::ExitStatusExt;
 use std::process::{Command, ExitStatus};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::thread;
 
 use bellwether_broker::fs::FileService;
@@ -16,6 +16,7 @@ use bellwether_claim::LockService;
 use bellwether_lease::PageService;
 use bellwether_statefile::KeyService;
 use bellwether_tap::TapService;
+use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, getpid, kill_process, setsid};
 
 use crate::Plan;
@@ -76,7 +77,7 @@ fn run(agent: &UnixStream) -> io::Result<ExitStatus> {
         match admitted {
             Ok(()) => report(agent, Ok(host_pid)),
             Err(error) => {
-                *failure.lock().unwrap_or_else(PoisonError::into_inner) = Some(error);
+                *failure.lock() = Some(error);
                 let pid = Pid::from_raw(host_pid.cast_signed());
                 let _has_exited = pid.map(|pid| kill_process(pid, Signal::KILL));
             }
@@ -88,7 +89,7 @@ fn run(agent: &UnixStream) -> io::Result<ExitStatus> {
         log.finish();
     }
     let _swept_by_the_agent = plan.group.as_ref().map(bellwether_jail::Group::remove);
-    match failure.into_inner().unwrap_or_else(PoisonError::into_inner) {
+    match failure.into_inner() {
         Some(error) => Err(io::Error::other(format!("add the process to its cgroup: {error}"))),
         None => status,
     }

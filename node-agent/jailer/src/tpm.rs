@@ -8,11 +8,12 @@ use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitStatus, Stdio};
-use std::sync::{Mutex, PoisonError, mpsc};
+use std::sync::mpsc;
 use std::thread::{self, JoinHandle};
 
 use bellwether_broker::{Confinement, Grants, Serve, pass_socket, refused, wire};
 use bellwether_jail::{Group, spawn_in_pid_namespace, swtpm};
+use parking_lot::Mutex;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
 use crate::SUBCOMMAND;
@@ -54,7 +55,7 @@ impl TpmService {
 
     /// Kills swtpm, so that the cgroup can be removed.
     pub fn stop(&self) {
-        *self.running.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.running.lock() = None;
     }
 
     fn start(&self) -> io::Result<(Running, UnixStream)> {
@@ -95,7 +96,7 @@ impl Serve for TpmService {
         if !grants.tpm {
             return Err(refused("a TPM"));
         }
-        let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut running = self.running.lock();
         *running = None;
         let (started, control) = self.start()?;
         *running = Some(started);

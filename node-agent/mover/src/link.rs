@@ -1,11 +1,12 @@
 //! The channels between a job's thread and its caller.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::thread;
 use std::time::Instant;
 
 use bellwether_backup::Progress;
 use bellwether_proto::v1::{self, mover_output};
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot, watch};
 use tonic::Status;
@@ -84,27 +85,23 @@ pub struct Meter {
 
 impl Meter {
     pub fn begin(&self, step: String, total_bytes: u64) {
-        *self.lock() = v1::BackupProgress { step, total_bytes, ..<_>::default() };
+        *self.own.lock() = v1::BackupProgress { step, total_bytes, ..<_>::default() };
     }
 
     pub fn advance(&self, bytes: u64) {
-        self.lock().bytes += bytes;
+        self.own.lock().bytes += bytes;
     }
 
     pub fn set(&self, bytes: u64, total_bytes: u64) {
-        let mut own = self.lock();
+        let mut own = self.own.lock();
         (own.bytes, own.total_bytes) = (bytes, total_bytes);
     }
 
     pub fn read(&self) -> v1::BackupProgress {
-        let mut progress = self.lock().clone();
+        let mut progress = self.own.lock().clone();
         progress.bytes += self.counted.bytes();
         progress.total_bytes = progress.total_bytes.max(self.counted.total_bytes());
         progress
-    }
-
-    fn lock(&self) -> MutexGuard<'_, v1::BackupProgress> {
-        self.own.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

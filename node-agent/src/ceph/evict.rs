@@ -132,7 +132,7 @@ impl Ceph {
         if request.clients.len() > CLIENTS_MAX {
             return Err(Status::invalid_argument(format!("more than {CLIENTS_MAX} clients")));
         }
-        let known = self.known();
+        let known = self.known.lock();
         let status = known.status().filter(|it| it.can_evict && it.fsid == request.fsid);
         let is_on_ceph = known.is_default_on_ceph();
         let places = known.storages.first().cloned().zip(known.probe_dir());

@@ -12,7 +12,7 @@ mod probe;
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bellwether_broker::fs::mount::is_on_ceph_fuse;
@@ -20,6 +20,7 @@ use bellwether_claim::{StorageClass, check_mount};
 use bellwether_proto::v1;
 use bellwether_proto::v1::host_ceph_server::HostCeph;
 use bellwether_types::ceph::BLOCKLIST_S;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 use tonic::{Request, Response, Status};
@@ -185,13 +186,9 @@ impl Ceph {
         })
     }
 
-    fn known(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The configuration file of managed Ceph, if the first storage on CephFS is there.
     fn managed_conf(&self) -> Option<PathBuf> {
-        self.managed.as_ref()?.conf_for(&self.known().first_on_ceph()?.0)
+        self.managed.as_ref()?.conf_for(&self.known.lock().first_on_ceph()?.0)
     }
 
     /// The `ceph` command for the first storage on CephFS.
@@ -216,7 +213,7 @@ impl Ceph {
     pub fn update_storages(&self, reply: &v1::RenewReply) {
         let all = std::iter::once(&reply.storage).chain(&reply.named_storages);
         let storages: Vec<PathBuf> = all.map(PathBuf::from).collect();
-        let mut known = self.known();
+        let mut known = self.known.lock();
         if !reply.storage.is_empty() && known.storages != storages {
             let fsid = known.fsid().map(str::to_owned);
             known.storages = storages;
@@ -229,7 +226,7 @@ impl Ceph {
 
     /// Adds to a renewal request this node's Ceph clients and the fencing method of each storage on CephFS.
     pub fn report(&self, request: &mut v1::RenewRequest) {
-        let known = self.known();
+        let known = self.known.lock();
         request.ceph = known.status();
         let Some(access) = &mut request.storage else { return };
         // At this point, a storage has the method `eviction` merely because the mount table shows CephFS. But an
@@ -254,10 +251,10 @@ impl Ceph {
                 // Create the probe file in advance, because a dead client can block changes to its directory. Before
                 // this node evicts a lost node, it writes to the file to test that Ceph works.
                 let _tried_again = timeout(STORAGE_TIMEOUT, self.probe.touch(&probe_dir)).await;
-                let last = self.known().can_evict.clone();
+                let last = self.known.lock().can_evict.clone();
                 if self.managed_conf().is_some() {
                     // This node is the administrator of managed Ceph.
-                    self.known().can_evict = Some((Instant::now(), Ok(())));
+                    self.known.lock().can_evict = Some((Instant::now(), Ok(())));
                 } else if last.is_none_or(|(at, result)| result.is_err() && at.elapsed() >= RECHECK)
                     && let Err(reason) = self.check_eviction(&fsid).await
                 {
@@ -272,15 +269,15 @@ impl Ceph {
     }
 
     fn probe_dir_and_fsid(&self) -> Option<(PathBuf, String)> {
-        let known = self.known();
+        let known = self.known.lock();
         Some((known.probe_dir()?, known.fsid()?.to_owned()))
     }
 
     /// Refreshes the Ceph client of each storage. Returns the reasons why storages are unusable.
     async fn refresh_clients(&self) -> Vec<String> {
-        let storages = self.known().storages.clone();
+        let storages = self.known.lock().storages.clone();
         let mounts = self.mounts.all(&storages, STORAGE_TIMEOUT).await;
-        let (mut known, mut problems) = (self.known(), Vec::new());
+        let (mut known, mut problems) = (self.known.lock(), Vec::new());
         let fsid = known.fsid().map(str::to_owned);
         known.clients.retain(|(path, _)| storages.contains(path));
         for (path, mount) in storages.into_iter().zip(mounts) {
@@ -301,17 +298,17 @@ impl Ceph {
 
     async fn check_eviction(&self, fsid: &str) -> Result<(), String> {
         let result = checks::can_evict(&self.command(), fsid).await;
-        self.known().can_evict = Some((Instant::now(), result.clone()));
+        self.known.lock().can_evict = Some((Instant::now(), result.clone()));
         result
     }
 
     async fn validate(&self) -> Vec<v1::SelftestCheck> {
         let mut problems = self.refresh_clients().await;
-        let on_ceph = Vec::from_iter(self.known().clients.iter().map(|it| it.0.clone()));
+        let on_ceph = Vec::from_iter(self.known.lock().clients.iter().map(|it| it.0.clone()));
         let layouts = self.layouts.all(&on_ceph, STORAGE_TIMEOUT).await;
         let striped = Vec::from_iter(layouts.into_iter().flatten().filter_map(Result::err));
         let Some((_, fsid)) = self.probe_dir_and_fsid() else { return Vec::new() };
-        let is_default = self.known().is_default_on_ceph();
+        let is_default = self.known.lock().is_default_on_ceph();
         if !is_default {
             // Other checks report a named storage that does not answer.
             problems.clear();
@@ -322,7 +319,7 @@ impl Ceph {
             let checked = if self.managed_conf().is_some() {
                 Ok(())
             } else {
-                self.known().check_client_kinds()
+                self.known.lock().check_client_kinds()
             };
             checked.map_err(|why| ("warning", why))
         } else {
@@ -334,7 +331,7 @@ impl Ceph {
         let blocklist = match checks::blocklists(&self.command()).await {
             Ok(()) => {
                 let lasts = checks::blocklist_lasts(&self.command()).await;
-                lasts.and(self.known().check_one_cluster()).map_err(|why| ("warning", why))
+                lasts.and(self.known.lock().check_one_cluster()).map_err(|why| ("warning", why))
             }
             Err(why) => Err((verdict, why)),
         };

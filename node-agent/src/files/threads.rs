@@ -5,9 +5,10 @@
 
 use std::collections::HashMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use bellwether_volume::{self as volume, Report, VolumeError};
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, oneshot};
 use tonic::Status;
 
@@ -59,7 +60,7 @@ impl Threads {
     }
 
     fn semaphore(&self, lane: Lane) -> Arc<Semaphore> {
-        let mut lanes = self.lanes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut lanes = self.lanes.lock();
         lanes.retain(|_, semaphore| semaphore.strong_count() > 0);
         if let Some(semaphore) = lanes.get(&lane).and_then(Weak::upgrade) {
             return semaphore;

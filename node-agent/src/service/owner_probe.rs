@@ -2,17 +2,18 @@
 
 use std::collections::HashMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bellwether_claim::ownership::probe::{self, Probe};
 use bellwether_proto::v1;
+use parking_lot::Mutex;
 use tonic::Status;
 use uuid::Uuid;
 
 use super::{AgentService, blocking};
 use crate::files::FilesService;
-use crate::owner_fencing::{OwnerFencing, lock};
+use crate::owner_fencing::OwnerFencing;
 
 /// A probe that the leader has not ended within this time is abandoned.
 const HOLD_MAX: Duration = Duration::from_secs(30);
@@ -43,7 +44,7 @@ impl AgentService {
     pub(super) async fn begin_probe(&self, request: v1::OwnerProbeRequest) -> Result<(), Status> {
         let key = self.probe_of(request).await?;
         let is_refused = {
-            let probes = lock(&self.probes);
+            let probes = self.probes.lock();
             probes.len() >= PROBES_MAX || probes.contains_key(&key)
         };
         if is_refused {
@@ -62,11 +63,11 @@ impl AgentService {
             })
         };
         let begun = blocking(&key.0.display().to_string(), begin).await?;
-        lock(&self.probes).insert(key.clone(), begun);
+        self.probes.lock().insert(key.clone(), begun);
         let probes = Arc::clone(&self.probes);
         tokio::spawn(async move {
             tokio::time::sleep(HOLD_MAX).await;
-            let abandoned = lock(&probes).remove(&key);
+            let abandoned = probes.lock().remove(&key);
             // Dropping the probe removes its file, which may block on the storage.
             tokio::task::spawn_blocking(move || drop(abandoned));
         });
@@ -90,7 +91,7 @@ impl AgentService {
     ) -> Result<v1::StorageFencing, Status> {
         let missing = || Status::invalid_argument("the field `probe` is missing");
         let key = self.probe_of(request.probe.ok_or_else(missing)?).await?;
-        let begun = lock(&self.probes).remove(&key).ok_or_else(|| {
+        let begun = self.probes.lock().remove(&key).ok_or_else(|| {
             Status::not_found(
                 "this probe has not begun on this node, or has timed out; begin another",
             )

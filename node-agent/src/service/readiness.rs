@@ -5,10 +5,11 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use bellwether_types::vm::Spec;
+use parking_lot::Mutex;
 
 /// While this many readiness tests are hung, every new test fails at once.
 const HUNG_MAX: usize = 64;
@@ -33,8 +34,7 @@ impl Tests {
     }
 
     fn begin_in(&self, directories: BTreeSet<PathBuf>, limit: Duration) -> Option<Arc<Test>> {
-        let (mut all, now) =
-            (self.0.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+        let (mut all, now) = (self.0.lock(), Instant::now());
         all.retain(|test| test.strong_count() > 0);
         let running = all.iter().filter_map(Weak::upgrade);
         let hung = Vec::from_iter(running.filter(|test| test.hung_at <= now));

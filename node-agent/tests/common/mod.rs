@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bellwether_agent::process::find_by_socket;
@@ -20,6 +20,7 @@ use bellwether_proto::v1::nodes_server::{Nodes, NodesServer};
 use bellwether_test_support::port::ReservedPort;
 use bellwether_test_support::wait::{wait_for, wait_until};
 use bellwether_types::{ClusterId, NodeId};
+use parking_lot::Mutex;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tonic::transport::Channel;
@@ -83,9 +84,9 @@ impl Nodes for Controller {
             named_storages: vec![],
             nonce: request.nonce,
             lease_ms: 3_000,
-            term: *self.term.lock().unwrap(),
-            grants: self.grants.lock().unwrap().clone(),
-            controllers: self.members.lock().unwrap().clone(),
+            term: *self.term.lock(),
+            grants: self.grants.lock().clone(),
+            controllers: self.members.lock().clone(),
             register: known != Some(request.boot_id),
             pulse_ms: 1,
             handover_hold_ms: 0,
@@ -314,7 +315,7 @@ impl Lab {
             address: Ipv4Addr::LOCALHOST.to_string(),
             ports: Some(v1::Ports { api: (*api).into(), raft: 1, join: 2, agent: 3 }),
         };
-        *self.controller.members.lock().unwrap() = (1..).zip(api_ports).map(member).collect();
+        *self.controller.members.lock() = (1..).zip(api_ports).map(member).collect();
     }
 
     /// Starts a second mock controller, with which the agent already counts as registered. Returns its API port, and
@@ -332,12 +333,12 @@ impl Lab {
 
     /// Sets the term with which renewals are answered from now on.
     pub fn lead_in(&self, term: u64) {
-        *self.controller.term.lock().unwrap() = term;
+        *self.controller.term.lock() = term;
     }
 
     pub fn grant(&self, vm: &str, epoch: u64) {
         let grant = v1::Grant { vm_id: vm.into(), epoch };
-        *self.controller.grants.lock().unwrap() = vec![grant];
+        *self.controller.grants.lock() = vec![grant];
     }
 
     /// A connection to the agent with a controller's certificate, for calling services other than `Agent`.

@@ -2,11 +2,12 @@
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use bellwether_pki::{IdentityFiles, Reloadable, Role, TlsError, TrustedCas, caller};
 use bellwether_proto::v1;
 use bellwether_proto::v1::member_identity_server::{MemberIdentity, MemberIdentityServer};
+use parking_lot::Mutex;
 use tonic::{Request, Response, Status};
 
 use crate::KnownController;
@@ -39,7 +40,7 @@ impl LiveIdentity {
         &self,
         build: fn(&IdentityFiles) -> Result<T, TlsError>,
     ) -> Result<Reloadable<T>, TlsError> {
-        let mut reloads = self.reloads.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut reloads = self.reloads.lock();
         let tls = Reloadable::new(build(&self.files())?);
         let replaced = tls.clone();
         reloads.push(Box::new(move |files| build(files).map(|new| replaced.replace(new))));
@@ -63,7 +64,7 @@ impl LiveIdentity {
     }
 
     fn install_now(&self, request: &v1::InstallIdentityRequest) -> Result<(), Status> {
-        let reloads = self.reloads.lock().unwrap_or_else(PoisonError::into_inner);
+        let reloads = self.reloads.lock();
         if request.replaces != Some(self.in_use()) {
             return Err(Status::aborted("the identity has changed since it was read"));
         }

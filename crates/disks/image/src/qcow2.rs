@@ -12,7 +12,8 @@
 use std::fs::File;
 use std::io::{self, Seek, SeekFrom};
 use std::os::unix::fs::FileExt;
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 use crate::Stretch;
 use crate::header::{ENTRY_BITS, Header, ImageError, SECTOR_BYTES};
@@ -148,7 +149,7 @@ impl Qcow2 {
             Found::Zeroes { .. } => into.fill(0),
             Found::Plain { place } => self.file.read_exact_at(into, place + within)?,
             Found::Packed { place, len } => {
-                let mut unpacked = self.unpacked.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut unpacked = self.unpacked.lock();
                 let cluster = unpacked.get(place, || self.unpack(place, len))?;
                 let within = within as usize;
                 into.copy_from_slice(&cluster[within..within + into.len()]);

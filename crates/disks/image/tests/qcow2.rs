@@ -190,10 +190,10 @@ proptest! {
 
 /// A small image with these options, which is created once and then cached.
 fn template(options: &str) -> Vec<u8> {
+    use parking_lot::Mutex;
     use std::collections::HashMap;
-    use std::sync::Mutex;
     static MADE: Mutex<Option<HashMap<String, Vec<u8>>>> = Mutex::new(None);
-    let mut made = MADE.lock().unwrap();
+    let mut made = MADE.lock();
     let made = made.get_or_insert_default().entry(options.to_owned());
     let make = || {
         let directory = tempdir().unwrap();

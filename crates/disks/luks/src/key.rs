@@ -1,11 +1,12 @@
 //! A disk's key, and its wrapped form. `docs/dev/formats.md` has the layout.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::{fmt, io};
 
 use bellwether_types::encryption::KeyId;
 use bellwether_types::hex;
+use parking_lot::Mutex;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::rand::{SecureRandom, SystemRandom};
 
@@ -96,11 +97,11 @@ impl DiskKey {
 
     /// Lets this process open the files that need this key.
     pub fn add_to_keyring(&self) {
-        KEYRING.lock().unwrap_or_else(PoisonError::into_inner).insert(self.id(), self.clone());
+        KEYRING.lock().insert(self.id(), self.clone());
     }
 
     pub(crate) fn from_keyring(id: KeyId) -> Result<Self, KeyError> {
-        let keyring = KEYRING.lock().unwrap_or_else(PoisonError::into_inner);
+        let keyring = KEYRING.lock();
         keyring.get(&id).cloned().ok_or(KeyError::NotGiven)
     }
 

@@ -2,9 +2,9 @@
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 
 use bellwether_tracking::restoring;
+use parking_lot::Mutex;
 use rustix::fs::{Advice, fadvise};
 
 use crate::error::{Context, Result, VolumeError};
@@ -81,7 +81,7 @@ impl Restored {
             let bytes = data.len() as u64;
             let before = self.written_bytes.fetch_add(bytes, Ordering::Relaxed);
             if before % UNFLUSHED_BYTES_MAX + bytes >= UNFLUSHED_BYTES_MAX {
-                let _flushing = self.flushing.lock().unwrap_or_else(PoisonError::into_inner);
+                let _flushing = self.flushing.lock();
                 self.flush().inspect_err(note_failure)?;
             }
             Ok(())

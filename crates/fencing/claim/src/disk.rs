@@ -6,18 +6,18 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
 use std::time::Instant;
 
 use bellwether_broker::fs::{self, Open};
 use bellwether_broker::{is_runner, jailer_serves};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::held::HeldLock;
 use crate::ownership::OWNER_CHANGED;
 use crate::reservation::{self, HeldLun, LunError, ReservationKey};
 use crate::retry;
-use crate::service::{Request, ask, ask_for_file, lock, wire};
+use crate::service::{Request, ask, ask_for_file, wire};
 
 /// The IDs of the disk locks that the jailer holds for this process and that have reserved a LUN.
 static JAILERS_LUNS: Mutex<Vec<u64>> = Mutex::new(Vec::new());
@@ -128,13 +128,13 @@ impl DiskLock {
         }
         let locked = ask::<Result<(u64, bool), DiskLockError>>(&Request::LockDisk, Some(file));
         let (number, is_reserved) = locked.map_err(io_error("locking", path))??;
-        lock(&JAILERS_LUNS).extend(is_reserved.then_some(number));
+        JAILERS_LUNS.lock().extend(is_reserved.then_some(number));
         Ok(Self(Holder::Jailer(number)))
     }
 
     /// The LUNs that the disk locks of this process have reserved.
     pub fn reserved_luns() -> Vec<ReservedLun> {
-        let jailers = lock(&JAILERS_LUNS).clone().into_iter().map(Holder::Jailer);
+        let jailers = JAILERS_LUNS.lock().clone().into_iter().map(Holder::Jailer);
         HeldLun::all().into_iter().map(Holder::Here).chain(jailers).map(ReservedLun).collect()
     }
 
@@ -171,7 +171,7 @@ impl DiskLockError {
 impl Drop for DiskLock {
     fn drop(&mut self) {
         if let Holder::Jailer(number) = self.0 {
-            lock(&JAILERS_LUNS).retain(|other| *other != number);
+            JAILERS_LUNS.lock().retain(|other| *other != number);
             let _ends_with_the_jailer: io::Result<()> = ask(&Request::Unlock(number), None);
         }
     }
@@ -197,7 +197,7 @@ impl ReservedLun {
     pub fn register_paths(&self) -> io::Result<bool> {
         match &self.0 {
             Holder::Here(lun) => lun.register_paths(),
-            Holder::Jailer(number) if !lock(&JAILERS_LUNS).contains(number) => Ok(true),
+            Holder::Jailer(number) if !JAILERS_LUNS.lock().contains(number) => Ok(true),
             Holder::Jailer(number) => ask(&Request::RegisterPaths(*number), None),
         }
     }

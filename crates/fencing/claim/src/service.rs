@@ -14,11 +14,12 @@ use std::io;
 use std::num::NonZeroU64;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use bellwether_broker::{Grants, RunnerGrant, Serve, Service, call, refused};
 use bellwether_types::{Epoch, Handover};
+use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -115,11 +116,11 @@ impl Serve for LockService {
                 Reply::Claim(self.change_claim(runner, change, granted_terms(runner, terms))?)
             }
             Request::ReleaseClaim => {
-                *lock(&self.claim) = None;
+                *self.claim.lock() = None;
                 Reply::Done
             }
             Request::Standby => {
-                Reply::Standby(lock(&self.claim).as_ref().and_then(HeldClaim::standby))
+                Reply::Standby(self.claim.lock().as_ref().and_then(HeldClaim::standby))
             }
             Request::ForgetOwners => {
                 self.forget_owners(runner)?;
@@ -172,7 +173,7 @@ impl LockService {
             return Err(refused(format_args!("the claim {}", path.display())));
         }
         check_epoch(runner, ours.epoch)?;
-        let mut claim = lock(&self.claim);
+        let mut claim = self.claim.lock();
         if claim.is_some() {
             return Err(refused("taking the claim twice"));
         }
@@ -198,7 +199,7 @@ impl LockService {
         if let Change::Raise { epoch, .. } | Change::HandOver(Handover { epoch, .. }) = change {
             check_epoch(runner, epoch)?;
         }
-        let mut claim = lock(&self.claim);
+        let mut claim = self.claim.lock();
         let held = claim.as_mut().ok_or_else(|| refused("changing a claim that is not held"))?;
         Ok(held.change(change, terms).map(|()| held.state()))
     }
@@ -258,7 +259,7 @@ impl LockService {
     /// The key for LUN reservations, if the claim is held. Only the claim's holder may take a LUN from an earlier
     /// runner.
     fn key(&self) -> Option<ReservationKey> {
-        let record = lock(&self.claim).as_ref()?.state().record;
+        let record = self.claim.lock().as_ref()?.state().record;
         Some(ReservationKey::new(record.vm_id, record.epoch))
     }
 }
@@ -274,8 +275,4 @@ fn check_epoch(runner: &RunnerGrant, epoch: Epoch) -> io::Result<()> {
     } else {
         Err(refused(format_args!("epoch {epoch}; its limit is {}", runner.epoch_max)))
     }
-}
-
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -8,11 +8,11 @@ use std::io::{BufRead, BufReader, Read};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bellwether_claim::*;
 use bellwether_types::{BootId, Epoch, Handover, NodeId, VmId};
+use parking_lot::{Mutex, MutexGuard};
 use uuid::Uuid;
 
 const LONG: Duration = Duration::from_secs(30);
@@ -20,7 +20,7 @@ const LONG: Duration = Duration::from_secs(30);
 /// Keeps the threads of `cargo test` apart. Until its `exec`, one test's child holds the locks of all the others.
 fn alone() -> MutexGuard<'static, ()> {
     static TURN: Mutex<()> = Mutex::new(());
-    TURN.lock().unwrap_or_else(PoisonError::into_inner)
+    TURN.lock()
 }
 
 fn record(epoch: u64, node: u64) -> ClaimRecord {

@@ -35,10 +35,10 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 
 use bellwether_broker::fs::Open;
 use bellwether_broker::is_jailed;
+use parking_lot::Mutex;
 
 use page::MappedPage;
 pub use page::{PAGE_BYTES, parse};
@@ -152,7 +152,7 @@ impl LeasePage {
     ///
     /// Only one process may call this, but its threads may share the page. The page must have been mapped for writing.
     pub fn grant(&self, epoch: u64, deadline_ns: u64) -> Result<LeaseView, LeaseError> {
-        let _one_at_a_time = self.granting.lock().unwrap_or_else(PoisonError::into_inner);
+        let _one_at_a_time = self.granting.lock();
         let current = self.read()?;
         let view = match grant(current, epoch, deadline_ns) {
             Grant::Write(view) => view,

@@ -14,8 +14,10 @@
 //! after a crash.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
+
+use parking_lot::Mutex;
 
 use crate::fetch::Fetcher;
 use crate::index::{self, Index, Source};
@@ -29,7 +31,7 @@ use crate::pack::{Blob, Encoder, ROW_BYTES, TRAILER_BYTES};
 use crate::packer::Packer;
 use crate::repository::Found;
 use crate::session::{Session, fence_silent_writers};
-use crate::threads::{REQUESTS, for_each, into_inner, lock};
+use crate::threads::{REQUESTS, for_each};
 use crate::verify::Scrub;
 use crate::{ErrorKind, Progress, Repository, Result};
 
@@ -156,9 +158,9 @@ impl<'a> Collector<'a> {
         let free = Mutex::new(Packs::new());
         for_each(REQUESTS, packs, |pack| {
             let until = locks.locked_until(&PACKS.object(*pack));
-            until.map(|it| lock(&free).extend(it.is_none().then_some(pack)))
+            until.map(|it| free.lock().extend(it.is_none().then_some(pack)))
         })?;
-        Ok(into_inner(free))
+        Ok(free.into_inner())
     }
 
     /// Adds the blobs that any backup needs to `self.needs`. Returns false if damage makes it impossible to find all

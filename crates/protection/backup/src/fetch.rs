@@ -1,13 +1,14 @@
 //! Reads blobs, the stored copies of chunks and of file map nodes. Adjacent blobs are read with one request. If a pack
 //! is missing or damaged, another copy of its blobs is used.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use crate::index::Index;
 use crate::names::PACKS;
 use crate::pack::{Blob, Contents, Decoder};
 use crate::repository::Found;
-use crate::threads::lock;
 use crate::{Error, Repository, Result};
 
 /// One request reads at most this many bytes. It may span gaps of unwanted data of up to `GAP_BYTES`.
@@ -122,7 +123,7 @@ impl Fetcher {
             Ok::<_, E>((copies.len(), has_moved))
         };
 
-        let mut index = lock(&self.index).clone();
+        let mut index = self.index.lock().clone();
         let moved = |blob: &Blob| {
             let index = index.as_ref().filter(|index| index.pack(blob.pack).is_none())?;
             index.copies(blob.id).next()
@@ -153,14 +154,14 @@ impl Fetcher {
 
     /// Returns an index that is newer than `outdated`, loading one if necessary.
     fn reload(&self, outdated: Option<Arc<Index>>) -> Result<Arc<Index>> {
-        let _loading = lock(&self.loading);
+        let _loading = self.loading.lock();
         let is_newer = |it: &Arc<Index>| outdated.as_ref().is_none_or(|old| !Arc::ptr_eq(old, it));
-        if let Some(index) = lock(&self.index).clone().filter(is_newer) {
+        if let Some(index) = self.index.lock().clone().filter(is_newer) {
             return Ok(index);
         }
-        drop((outdated, lock(&self.index).take()));
+        drop((outdated, self.index.lock().take()));
         let index = Arc::new(Index::load(&self.repository)?);
-        *lock(&self.index) = Some(index.clone());
+        *self.index.lock() = Some(index.clone());
         Ok(index)
     }
 }

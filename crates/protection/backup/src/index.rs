@@ -5,13 +5,14 @@
 //! loses no data.
 
 use std::collections::BTreeSet;
-use std::sync::Mutex;
+
+use parking_lot::Mutex;
 
 use crate::keys::{random, take};
 use crate::names::{CONDEMNED, INDEX, PACKS, PackId};
 use crate::pack::{Blob, BlobId, ROW_BYTES, Table};
 use crate::repository::Found;
-use crate::threads::{REQUESTS, for_each, into_inner, lock};
+use crate::threads::{REQUESTS, for_each};
 use crate::{Repository, Result};
 
 const OBJECT_BYTES: usize = 1 << 20;
@@ -82,21 +83,21 @@ impl Index {
         for_each(REQUESTS, objects, |id| {
             match repository.get_sealed(&INDEX.object(id))?.and_then(|data| parse(&data)) {
                 Found::Intact(tables) => {
-                    tables.iter().for_each(|table| lock(&index).add(table, Source::Index));
+                    tables.iter().for_each(|table| index.lock().add(table, Source::Index));
                 }
                 Found::Absent => {}
-                Found::Damaged => lock(&index).damaged_objects += 1,
+                Found::Damaged => index.lock().damaged_objects += 1,
             }
             Ok::<_, crate::Error>(())
         })?;
-        let uncovered = lock(&index).packs_from(Source::Nowhere);
+        let uncovered = index.lock().packs_from(Source::Nowhere);
         for_each(REQUESTS, uncovered, |(pack, bytes)| {
             if let Found::Intact(table) = Table::read(repository, pack, bytes)? {
-                lock(&index).add(&table, Source::Pack);
+                index.lock().add(&table, Source::Pack);
             }
             Ok::<_, crate::Error>(())
         })?;
-        let mut index = into_inner(index);
+        let mut index = index.into_inner();
         index.entries.sort_unstable_by_key(|entry| (entry.id, entry.pack));
         Ok(index)
     }

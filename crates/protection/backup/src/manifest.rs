@@ -3,16 +3,16 @@
 //! Repositories store these messages, so the meaning of a Protocol Buffers field number must never change.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Mutex;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use parking_lot::Mutex;
 use prost::Message;
 
 use crate::map::Root;
 use crate::names::{ABORTED, BACKUPS, BackupId};
 use crate::refusal::{Answer, read_one};
 use crate::repository::Found;
-use crate::threads::{REQUESTS, for_each, into_inner, lock};
+use crate::threads::{REQUESTS, for_each};
 use crate::{Error, ErrorKind, Repository, Result, Store};
 
 /// A backup that is dated further ahead of a clock than this has a wrong date, or that clock is wrong.
@@ -159,7 +159,7 @@ impl Repository {
         for_each(2 * REQUESTS, self.backup_ids()?, |id| {
             let (problem, is_refused) = match read_one(&*self.store, || self.read_manifest(id))? {
                 Answer::Served(Found::Intact(manifest)) => {
-                    lock(&listing).backups.push(manifest);
+                    listing.lock().backups.push(manifest);
                     return Ok(());
                 }
                 Answer::Served(Found::Absent) => return Ok(()),
@@ -173,10 +173,10 @@ impl Repository {
                 problem,
                 is_refused,
             };
-            lock(&listing).unreadable.push(damage);
+            listing.lock().unreadable.push(damage);
             Ok::<_, Error>(())
         })?;
-        let mut listing = into_inner(listing);
+        let mut listing = listing.into_inner();
         self.order_after_future_dates(&mut listing.backups)?;
         listing.backups.sort_by(|a, b| (a.order(), &a.id).cmp(&(b.order(), &b.id)));
         listing.unreadable.sort_by(|a, b| a.id.cmp(&b.id));

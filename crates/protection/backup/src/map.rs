@@ -5,11 +5,12 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::Mutex;
+
+use parking_lot::Mutex;
 
 use crate::fetch::Fetcher;
 use crate::pack::{Blob, BlobId};
-use crate::threads::{REQUESTS, for_each, into_inner, lock};
+use crate::threads::{REQUESTS, for_each};
 use crate::{BackupFile, CHUNK, Error, Result};
 
 pub const FANOUT: u64 = 256;
@@ -53,13 +54,13 @@ pub fn read_nodes(
         let first = batch * NODES_PER_FETCH;
         let unread = fetcher.fetch(nodes, |position, data| {
             let children = data.chunks_exact(Blob::BYTES).filter_map(Blob::parse);
-            lock(&each)(first + position, children.take(FANOUT as usize).collect());
+            each.lock()(first + position, children.take(FANOUT as usize).collect());
             Ok::<_, Error>(())
         })?;
-        lock(&lost).extend(unread.iter().map(|position| first + position));
+        lost.lock().extend(unread.iter().map(|position| first + position));
         Ok::<_, Error>(())
     })?;
-    Ok(into_inner(lost))
+    Ok(lost.into_inner())
 }
 
 /// A file's map in memory: the blob ID of each chunk, grouped by leaf node. A missing leaf means all-zero chunks.

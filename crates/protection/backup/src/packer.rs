@@ -1,17 +1,18 @@
 //! Fills packs with blobs, and uploads them in the background.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bellwether_types::rate::Bucket;
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use crate::keys::random;
 use crate::names::{BackupId, PACKS, PackId};
 use crate::pack::{Blob, BlobId, Encoded, OpenPack, ROW_BYTES, ROWS_MAX, TRAILER_BYTES, Table};
-use crate::threads::{Pool, lock, pause_until};
+use crate::threads::{Pool, pause_until};
 use crate::{CHUNK_BYTES, Repository, Result};
 
 /// The maximum number of concurrent uploads. Memory holds only these packs and the one that is being filled.
@@ -58,7 +59,7 @@ impl Packer {
             move |(pack, data): (PackId, Vec<u8>)| {
                 let data = Bytes::from(data);
                 store.put(&PACKS.object(pack), data.clone())?;
-                lock(&spare).extend(data.try_into_mut().map(Vec::from));
+                spare.lock().extend(data.try_into_mut().map(Vec::from));
                 Ok(())
             }
         });
@@ -83,12 +84,12 @@ impl Packer {
 
     /// Where the blob with this ID is stored, if this packer has added it.
     pub fn get(&self, id: BlobId) -> Option<Blob> {
-        lock(&self.state).get(id)
+        self.state.lock().get(id)
     }
 
     /// Adds a blob to the open pack. Blocks while the upload queue is full or the bandwidth limit is exceeded.
     pub fn add(&self, id: BlobId, encoded: Encoded<'_>) -> Result<Blob> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if let Some(blob) = state.get(id) {
             return Ok(blob);
         }
@@ -110,7 +111,7 @@ impl Packer {
 
     /// Makes all blobs durable. Returns a table for each finished pack, which lists the blobs in it.
     pub fn flush(&self) -> Result<Vec<Table>> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         self.upload(&mut state)?;
         self.uploads.drain()?;
         Ok(std::mem::take(&mut state.closed))
@@ -124,7 +125,7 @@ impl Packer {
         let id = u128::from(self.writer) << 64 | u128::from(u64::from_le_bytes(random()?));
         state.packs.push(id);
         self.account(state, TRAILER_BYTES as u64);
-        let mut buffer = lock(&self.spare).pop().unwrap_or_default();
+        let mut buffer = self.spare.lock().pop().unwrap_or_default();
         buffer.clear();
         buffer.reserve(self.pack_bytes + 2 * CHUNK_BYTES + ROWS_MAX * ROW_BYTES);
         Ok(OpenPack::new(&self.repository.keys, id, buffer))

@@ -2,12 +2,14 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use crate::fetch::Fetcher;
 use crate::map::{FANOUT, Root, child_span, read_nodes};
 use crate::pack::{Blob, BlobId, Contents};
-use crate::threads::{for_each, lock, readers};
+use crate::threads::{for_each, readers};
 use crate::{BackupFile, CHUNK, CHUNK_BYTES, Error, Progress, Repository, Result};
 
 /// How many nodes of a file's map (the hash tree that names its chunks) are cached. They take 12 MiB, and cover 64 GiB
@@ -122,7 +124,7 @@ impl Reader {
                 sink(offset, &padded)
             })?;
             progress.advance(covered.end - covered.start);
-            reached(lock(&finished).insert(covered));
+            reached(finished.lock().insert(covered));
             Ok(())
         })
     }
@@ -188,12 +190,12 @@ impl Reader {
     }
 
     fn node(&self, node: Blob) -> Result<Option<Arc<[Blob]>>> {
-        if let Some(children) = lock(&self.nodes).get(&node.id) {
+        if let Some(children) = self.nodes.lock().get(&node.id) {
             return Ok(Some(children.clone()));
         }
         let mut found: Option<Arc<[Blob]>> = None;
         read_nodes(&self.fetcher, &[node], |_, children| found = Some(children.into()))?;
-        let mut nodes = lock(&self.nodes);
+        let mut nodes = self.nodes.lock();
         if nodes.len() >= CACHED_NODES {
             nodes.clear();
         }

@@ -2,10 +2,12 @@
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::Instant;
+
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use crate::{Error, ErrorKind, Result};
 
@@ -20,14 +22,6 @@ pub fn cpus() -> usize {
 /// How many threads read and decode packs: more than CPUs, because each also waits for the repository's storage.
 pub fn readers() -> usize {
     cpus() + 2
-}
-
-pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-pub fn into_inner<T>(mutex: Mutex<T>) -> T {
-    mutex.into_inner().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Sleeps until the deadline. Use it only for rate limits, and for polling a repository, which cannot notify of
@@ -58,7 +52,7 @@ where
     let (items, failed) = (Mutex::new(items), AtomicBool::new(false));
     let run = || {
         while !failed.load(Relaxed) {
-            let Some(item) = lock(&items).next() else { break };
+            let Some(item) = items.lock().next() else { break };
             work(item).inspect_err(|_| failed.store(true, Relaxed))?;
         }
         Ok(())
@@ -125,10 +119,14 @@ impl<T: Send + 'static> Pool<T> {
     }
 
     fn wait_for_fewer_than(&self, jobs: usize) -> Result<MutexGuard<'_, Queue<T>>> {
-        let must_wait = |queue: &mut Queue<T>| queue.error.is_none() && queue.unfinished >= jobs;
-        let queue = self.shared.completed.wait_while(lock(&self.shared.queue), must_wait);
-        let queue = queue.unwrap_or_else(PoisonError::into_inner);
-        queue.error.clone().map_or(Ok(queue), Err)
+        let mut queue = self.shared.queue.lock();
+        while queue.error.is_none() && queue.unfinished >= jobs {
+            self.shared.completed.wait(&mut queue);
+        }
+        if let Some(error) = &queue.error {
+            return Err(error.clone());
+        }
+        Ok(queue)
     }
 }
 
@@ -137,7 +135,7 @@ impl<T> Shared<T> {
         while let Some(job) = self.next() {
             let result = catch_unwind(AssertUnwindSafe(|| worker(job)))
                 .unwrap_or_else(|_| Err(Error::invalid("a worker thread panicked")));
-            let mut queue = lock(&self.queue);
+            let mut queue = self.queue.lock();
             queue.unfinished -= 1;
             if let Err(error) = result {
                 queue.error.get_or_insert(error);
@@ -148,15 +146,17 @@ impl<T> Shared<T> {
     }
 
     fn next(&self) -> Option<T> {
-        let is_idle = |queue: &mut Queue<T>| queue.jobs.is_empty() && !queue.is_closed;
-        let mut queue = self.submitted.wait_while(lock(&self.queue), is_idle).ok()?;
+        let mut queue = self.queue.lock();
+        while queue.jobs.is_empty() && !queue.is_closed {
+            self.submitted.wait(&mut queue);
+        }
         if queue.is_closed || queue.error.is_some() { None } else { queue.jobs.pop_front() }
     }
 }
 
 impl<T> Drop for Pool<T> {
     fn drop(&mut self) {
-        lock(&self.shared.queue).is_closed = true;
+        self.shared.queue.lock().is_closed = true;
         self.shared.submitted.notify_all();
         for thread in self.threads.drain(..) {
             let _ = thread.join();

@@ -3,7 +3,9 @@
 //! No new backup relies on a condemned pack, and the next collection moves its intact blobs elsewhere.
 
 use std::collections::{BTreeSet, HashSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use crate::fetch::{Fetcher, read_copies, runs};
 use crate::index::Index;
@@ -11,7 +13,7 @@ use crate::names::{CONDEMNED, PACKS, PackId};
 use crate::needs::{Needs, affected};
 use crate::pack::{Blob, BlobId, Table};
 use crate::repository::Found;
-use crate::threads::{REQUESTS, for_each, into_inner, lock, readers};
+use crate::threads::{REQUESTS, for_each, readers};
 use crate::{Damage, Error, Manifest, Progress, Repository, Result};
 
 #[derive(Debug)]
@@ -47,16 +49,16 @@ impl Scrub {
                 match found {
                     Found::Intact(data) => {
                         each(blob.id, &data)?;
-                        lock(&scrub).intact.insert(blob.id);
+                        scrub.lock().intact.insert(blob.id);
                     }
-                    Found::Damaged => drop(lock(&scrub).damaged_packs.insert(blob.pack)),
+                    Found::Damaged => drop(scrub.lock().damaged_packs.insert(blob.pack)),
                     Found::Absent => {}
                 }
                 progress.advance(blob.length.into());
                 Ok::<_, Error>(())
             })
         })?;
-        Ok(into_inner(scrub))
+        Ok(scrub.into_inner())
     }
 
     pub fn check(repository: &Repository, copies: Vec<Blob>, progress: &Progress) -> Result<Self> {
@@ -103,11 +105,11 @@ impl Repository {
         let damaged = Mutex::new(BTreeSet::new());
         for_each(REQUESTS, index.packs.iter().filter(|pack| used.contains(&pack.id)), |pack| {
             if matches!(Table::read(self, pack.id, pack.bytes)?, Found::Damaged) {
-                lock(&damaged).insert(pack.id);
+                damaged.lock().insert(pack.id);
             }
             Ok::<_, Error>(())
         })?;
-        Ok(into_inner(damaged))
+        Ok(damaged.into_inner())
     }
 
     /// Marks the damaged packs for deletion, and returns a note for the operator. A failure to mark them is not an

@@ -6,9 +6,10 @@
 
 use std::collections::BTreeSet;
 use std::ops::Range;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use jiff::Timestamp;
+use parking_lot::Mutex;
 use prost::Message;
 
 use crate::fetch::Fetcher;
@@ -19,7 +20,7 @@ use crate::pack::{Blob, BlobId, Contents, Encoder};
 use crate::packer::Packer;
 use crate::session::Session;
 use crate::store::READ_BYTES_MAX;
-use crate::threads::{Pool, cpus, for_each, into_inner, lock};
+use crate::threads::{Pool, cpus, for_each};
 use crate::{BackupFile, CHUNK, Error, Manifest, Repository, Result};
 
 const QUEUED_CHUNKS: usize = 32;
@@ -107,7 +108,7 @@ impl Repository {
             let shared = shared.clone();
             move |(file, chunk, data): (FileId, u64, Vec<u8>)| {
                 let id = shared.store_chunk(&mut encoder, &data)?;
-                lock(&shared.files)[file.0].set(chunk, id);
+                shared.files.lock()[file.0].set(chunk, id);
                 Ok(())
             }
         });
@@ -142,7 +143,7 @@ impl Writer {
             Some(parent) => parent.map,
             None => FileMap::default(),
         };
-        let mut files = lock(&self.shared.files);
+        let mut files = self.shared.files.lock();
         if files.iter().any(|file| file.name == name) {
             return Err(Error::invalid(format!("the backup already has a file {name}")));
         }
@@ -205,7 +206,7 @@ impl Writer {
 
     /// After [`Self::finish`]: the chunks whose contents differ from the parent's, in ascending order.
     pub fn changed(&self, file: FileId) -> Vec<u64> {
-        let files = lock(&self.shared.files);
+        let files = self.shared.files.lock();
         let mut changed = files.get(file.0).map(|file| file.changed.clone()).unwrap_or_default();
         changed.sort_unstable();
         changed
@@ -223,7 +224,7 @@ impl Writer {
         if manifest.files.len() != roots.len() {
             return Err(mismatch());
         }
-        for (file, root) in lock(&self.shared.files).iter().zip(roots) {
+        for (file, root) in self.shared.files.lock().iter().zip(roots) {
             let entry = manifest.files.iter_mut().find(|entry| entry.name == file.name);
             let entry = entry.ok_or_else(mismatch)?;
             entry.bytes = file.bytes;
@@ -250,7 +251,7 @@ impl Writer {
 
     fn with_file<T>(&self, file: FileId, action: impl FnOnce(&mut File) -> T) -> Result<T> {
         self.require_writing()?;
-        let mut files = lock(&self.shared.files);
+        let mut files = self.shared.files.lock();
         files.get_mut(file.0).map(action).ok_or_else(|| Error::invalid("no such file was started"))
     }
 }
@@ -300,9 +301,9 @@ impl Shared {
 
     fn finish(&self) -> Result<(Vec<Blob>, Option<Timestamp>)> {
         let packs = Mutex::new(BTreeSet::new());
-        let note = |blob: &Blob| _ = lock(&packs).insert(blob.pack);
+        let note = |blob: &Blob| _ = packs.lock().insert(blob.pack);
         let (mut encoder, mut roots) = (Encoder::new()?, Vec::new());
-        for file in lock(&self.files).iter() {
+        for file in self.files.lock().iter() {
             let locate = |chunk: u64, id| {
                 self.locate(id).inspect(note).ok_or_else(|| {
                     Error::damaged(format!(
@@ -323,7 +324,7 @@ impl Shared {
         // Also index the packs of interrupted backups, or those whose index was lost.
         tables.extend(self.index.tables(|pack| pack.source == Source::Pack));
         index::write(&self.repository, &tables)?;
-        Ok((roots, self.lock_packs(into_inner(packs))?))
+        Ok((roots, self.lock_packs(packs.into_inner())?))
     }
 
     /// In a locked repository, locks these packs and the config records, and returns until when.

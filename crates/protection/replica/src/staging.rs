@@ -5,7 +5,8 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use parking_lot::Mutex;
 
 use crate::disk::Disk;
 use crate::error::{Error, Result};
@@ -104,7 +105,7 @@ impl Staging {
     }
 
     pub fn add(&self, path: &str, changes: &Changes) -> Result<()> {
-        if self.index().files.values().map(|runs| runs.0.len()).sum::<usize>() > RUNS_MAX {
+        if self.index.lock().files.values().map(|runs| runs.0.len()).sum::<usize>() > RUNS_MAX {
             return Err(Error::Refused(
                 "the backlog is too scattered for one recovery point; disable the replication and enable it again"
                     .into(),
@@ -115,7 +116,7 @@ impl Staging {
 
     /// Drops the staged ranges for which `wanted` returns false.
     pub fn retain(&self, wanted: impl Fn(&str, &Range<u64>) -> bool) -> Result<()> {
-        let paths: Vec<String> = self.index().files.keys().cloned().collect();
+        let paths: Vec<String> = self.index.lock().files.keys().cloned().collect();
         for path in &paths {
             let runs = self.runs(path, 0..u64::MAX).map(|(range, _)| range);
             let unwanted: Vec<_> = runs.filter(|range| !wanted(path, range)).collect();
@@ -124,7 +125,7 @@ impl Staging {
             }
         }
         let data_bytes: u64 = paths.iter().map(|path| self.data_bytes(path)).sum();
-        let garbage_bytes = self.index().log_bytes - data_bytes;
+        let garbage_bytes = self.index.lock().log_bytes - data_bytes;
         if garbage_bytes > GARBAGE_BYTES_MAX.max(data_bytes) {
             self.clear()?;
         }
@@ -132,13 +133,13 @@ impl Staging {
     }
 
     pub fn clear(&self) -> Result<()> {
-        *self.index() = Index::default();
+        *self.index.lock() = Index::default();
         self.log.resize(0)
     }
 
     /// Flushes the log, and returns its length.
     pub fn sync(&self) -> Result<u64> {
-        let log_bytes = self.index().log_bytes;
+        let log_bytes = self.index.lock().log_bytes;
         if log_bytes > 0 {
             self.log.sync_data()?;
         }
@@ -146,7 +147,7 @@ impl Staging {
     }
 
     pub fn is_empty(&self) -> bool {
-        self.index().files.values().all(|runs| runs.0.is_empty())
+        self.index.lock().files.values().all(|runs| runs.0.is_empty())
     }
 
     pub fn data_bytes(&self, path: &str) -> u64 {
@@ -157,7 +158,7 @@ impl Staging {
     /// The staged ranges of a file that lie in `within`, in order. The index is unlocked between two items.
     pub fn runs(&self, path: &str, mut within: Range<u64>) -> impl Iterator<Item = Run> {
         std::iter::from_fn(move || {
-            let run = self.index().files.get(path)?.first(&within)?;
+            let run = self.index.lock().files.get(path)?.first(&within)?;
             within.start = run.0.end;
             Some(run)
         })
@@ -186,13 +187,9 @@ impl Staging {
     }
 
     fn append(&self, chunk: &Chunk, data: &[u8]) -> Result<()> {
-        let (frame, start) = (frame::encode(chunk, data), self.index().log_bytes);
+        let (frame, start) = (frame::encode(chunk, data), self.index.lock().log_bytes);
         self.log.write(start, &frame)?;
-        self.index().add(chunk, data.len(), start + frame.len() as u64);
+        self.index.lock().add(chunk, data.len(), start + frame.len() as u64);
         Ok(())
-    }
-
-    fn index(&self) -> MutexGuard<'_, Index> {
-        self.index.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -17,9 +17,9 @@ use std::io;
 use std::mem::replace;
 use std::ops::Range;
 use std::path::PathBuf;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
+use parking_lot::{Mutex, MutexGuard};
 use uuid::Uuid;
 
 use crate::files::Files;
@@ -109,7 +109,7 @@ impl Tracker {
     /// Until the first call, the disk is not tracked.
     pub fn set_owner(&self, owner: Owner) {
         let files = Files::new(&owner.claim, self.slot);
-        self.lock().owner = Some((owner, files));
+        self.inner.lock().owner = Some((owner, files));
     }
 
     /// Records that `range` is about to change; call it before every change of the disk. Returns false if the tracking
@@ -181,16 +181,16 @@ impl Tracker {
 
     /// Ends the tracking, before the disk is changed in a way that [`Self::note`] does not see.
     pub fn forget(&self, why: Doubt) {
-        let _saving = self.saving.lock().unwrap_or_else(PoisonError::into_inner);
-        self.lock().end(why);
+        let _saving = self.saving.lock();
+        self.inner.lock().end(why);
     }
 
     fn save_keeping(&self, disk: &File, keeps_touched: bool, is_owner: impl Fn() -> bool) {
-        let _saving = self.saving.lock().unwrap_or_else(PoisonError::into_inner);
+        let _saving = self.saving.lock();
         if is_owner()
             && let Err(error) = self.try_save(disk, keeps_touched, is_owner)
         {
-            self.fail(&mut self.lock(), &error);
+            self.fail(&mut self.inner.lock(), &error);
         }
     }
 
@@ -215,7 +215,7 @@ impl Tracker {
         unsaved.iter().try_for_each(|bits| files.write_bits(bits))?;
         let version = Version::of(disk)?;
 
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         let State::On(tracking) = &mut inner.state else { return Ok(()) };
         // Check that the claim is still held only after reading `version`, the disk's inode, size and modification
         // time. In this order, `version` cannot reflect a later runner's writes.
@@ -242,7 +242,7 @@ impl Tracker {
     }
 
     fn loaded(&self, disk: &File) -> MutexGuard<'_, Inner> {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         if let State::Unread = inner.state {
             let loaded = inner.owner.as_ref().ok_or(Doubt::NotTracked);
             let loaded = loaded
@@ -251,10 +251,6 @@ impl Tracker {
                 .map_or_else(State::Off, |(marks, bits)| State::On(Tracking::new(marks, bits)));
         }
         inner
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

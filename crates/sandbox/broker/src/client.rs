@@ -3,8 +3,9 @@
 use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
-use std::sync::{Condvar, Mutex, OnceLock, PoisonError};
+use std::sync::OnceLock;
 
+use parking_lot::{Condvar, Mutex};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -119,11 +120,10 @@ pub fn call<Request: Serialize, Reply: DeserializeOwned>(
 
 impl Client {
     fn take(&self) -> io::Result<UnixStream> {
-        let pool = self.pool.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_exhausted =
-            |pool: &mut Pool| pool.idle.is_empty() && pool.opened >= CHANNELS_MAX / 2;
-        let waited = self.returned.wait_while(pool, is_exhausted);
-        let mut pool = waited.unwrap_or_else(PoisonError::into_inner);
+        let mut pool = self.pool.lock();
+        while pool.idle.is_empty() && pool.opened >= CHANNELS_MAX / 2 {
+            self.returned.wait(&mut pool);
+        }
         if let Some(channel) = pool.idle.pop() {
             return Ok(channel);
         }
@@ -137,7 +137,7 @@ impl Client {
 
     /// Returns a channel to the pool. A channel that failed is not reused.
     fn return_to_pool(&self, channel: Option<UnixStream>) {
-        let mut pool = self.pool.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pool = self.pool.lock();
         match channel {
             Some(channel) => pool.idle.push(channel),
             None => pool.opened -= 1,

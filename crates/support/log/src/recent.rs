@@ -2,7 +2,8 @@
 
 use std::collections::VecDeque;
 use std::io::{self, Write};
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 const BYTES_MAX: usize = 512 << 10;
 
@@ -14,7 +15,7 @@ pub struct Stderr;
 impl Write for Stderr {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         {
-            let mut recent = RECENT.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut recent = RECENT.lock();
             recent.extend(bytes);
             while recent.len() > BYTES_MAX {
                 let line_end = recent.iter().position(|byte| *byte == b'\n').unwrap_or(BYTES_MAX);
@@ -31,6 +32,6 @@ impl Write for Stderr {
 
 /// The last lines that were logged.
 pub fn recent() -> String {
-    let mut recent = RECENT.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut recent = RECENT.lock();
     String::from_utf8_lossy(recent.make_contiguous()).into_owned()
 }

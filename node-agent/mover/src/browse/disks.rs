@@ -2,11 +2,12 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use bellwether_backup::{CHUNK_BYTES, Error, Manifest, Reader};
 use bellwether_nbd::Exports;
 use bellwether_proto::v1;
+use parking_lot::Mutex;
 use prost::Message;
 use tonic::Status;
 
@@ -62,7 +63,7 @@ impl Disks {
 
 impl Disk {
     fn read(&self, mut offset: u64, mut into: &mut [u8]) -> std::result::Result<(), Error> {
-        let mut recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut recent = self.recent.lock();
         while !into.is_empty() {
             let skip = offset % CHUNK_BYTES as u64;
             let known = recent.iter().position(|(start, _)| *start == offset - skip);

@@ -5,11 +5,12 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::os::unix::net::UnixListener;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::{env, fs, thread};
 
 use bellwether_types::hex;
 use bellwether_types::text::shorten;
+use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::retry_on_intr;
 use rustix::rand::{GetRandomFlags, getrandom};
@@ -45,7 +46,7 @@ pub struct Guestfish {
 /// Starts the process ahead of the job, because a jailed mover cannot. It ends with the mover's PID namespace.
 pub fn start_before_jail() {
     let started = Guestfish::start(&["unshare", "--net", "--ipc"]);
-    *STARTED.lock().unwrap_or_else(PoisonError::into_inner) = Some(started);
+    *STARTED.lock() = Some(started);
 }
 
 impl Guestfish {
@@ -85,7 +86,7 @@ impl Guestfish {
 
     /// Boots the appliance with these disks. What it writes to them, such as a replayed journal, is discarded.
     pub fn launch(disks: &Arc<Disks>) -> Result<Self> {
-        let started = STARTED.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let started = STARTED.lock().take();
         let (mut fish, listener) = started.unwrap_or_else(|| Self::start(&[])).map_err(unusable)?;
         let served = Arc::clone(disks);
         let accept = move || {

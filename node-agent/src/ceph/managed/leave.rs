@@ -58,7 +58,7 @@ impl Managed {
         .await?;
         // A recovery from an older state can make this node a member again.
         self.config.send_replace(<_>::default());
-        *self.known() = <_>::default();
+        *self.known.lock() = <_>::default();
         tracing::warn!("this node was removed, so its host has left Ceph and deleted the keys");
         Ok(())
     }

@@ -17,7 +17,7 @@ mod settings;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bellwether_agent_core::reach::Reach;
@@ -25,6 +25,7 @@ use bellwether_ceph::{CephDir, Context, Disk, Error, Result, host};
 use bellwether_proto::v1;
 use bellwether_types::NodeId;
 use bellwether_types::ceph::{ADMIN_USER, host_user};
+use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::{RwLock, watch};
 use tokio::time::{Instant, sleep};
@@ -117,10 +118,6 @@ impl Managed {
         Arc::new(managed)
     }
 
-    fn known(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn config(&self) -> v1::CephConfig {
         self.config.borrow().clone()
     }
@@ -135,7 +132,7 @@ impl Managed {
 
     /// The memory that this node's daemons need.
     pub fn reserved_mib(&self) -> u64 {
-        self.known().reserved_mib
+        self.known.lock().reserved_mib
     }
 
     /// Ceph's configuration file, if a path lies on managed Ceph.
@@ -151,12 +148,12 @@ impl Managed {
 
     /// Records the outcome of a step for the next report.
     fn note<T>(&self, step: &'static str, outcome: Result<T>) -> Option<T> {
-        let before = self.known().problems.remove(step);
+        let before = self.known.lock().problems.remove(step);
         let note = |Error(problem)| {
             if before.as_ref() != Some(&problem) {
                 tracing::warn!(step, problem, "a step of managed Ceph has failed");
             }
-            self.known().problems.insert(step, problem);
+            self.known.lock().problems.insert(step, problem);
         };
         outcome.map_err(note).ok()
     }
@@ -214,7 +211,7 @@ impl Managed {
         let key = self.own_key();
         let was_removed = *self.is_removed.borrow();
         let user = if key.is_some() { host_user(self.node.id) } else { ADMIN_USER.to_owned() };
-        self.known().has_own_key = key.is_some();
+        self.known.lock().has_own_key = key.is_some();
         let is_current = || self.own_key() == key && *self.is_removed.borrow() == was_removed;
         let outdated = async {
             while is_current() {

@@ -97,7 +97,7 @@ impl Managed {
         // The process of ceph-fuse is known by its user.
         let mut fuse =
             if self.has_shared_mount(&path).await? { SHARED_MOUNT_USER } else { user.as_str() };
-        self.known().has_left_shared_key = fuse != SHARED_MOUNT_USER;
+        self.known.lock().has_left_shared_key = fuse != SHARED_MOUNT_USER;
         let stored = std::fs::read_to_string(self.dir.path().join(CLIENT_FILE)).unwrap_or_default();
         let mut words = stored.split_whitespace();
         let (last_client, boot) = (words.next(), words.next());
@@ -114,7 +114,7 @@ impl Managed {
             Some("ceph" | "fuse.ceph-fuse") => return self.blocking(Self::use_mount).await,
             _ => {}
         }
-        self.known().client = None;
+        self.known.lock().client = None;
         // After a power cut of all hosts, the MDS would wait 45 s for the old clients.
         // A client of this boot may still serve VMs, after `umount --lazy`.
         self.retire_client(last_client.filter(|_| boot != Some(&self.node.boot_id.to_string())))
@@ -146,7 +146,7 @@ impl Managed {
 
     async fn retire_client(&self, client: Option<&str>) -> Result<()> {
         let Some(address) = client else { return Ok(()) };
-        self.known().client = None;
+        self.known.lock().client = None;
         self.blocklist(address).await?;
         self.dir.remove(CLIENT_FILE)
     }
@@ -191,7 +191,7 @@ impl Managed {
 
     /// Prepares a new mount, and keeps the address of its client up to date.
     fn use_mount(&self) -> Result<()> {
-        let (config, known) = (self.config(), self.known().client);
+        let (config, known) = (self.config(), self.known.lock().client);
         let path = PathBuf::from(config.path);
         let id = match known {
             Some(id) => id,
@@ -212,11 +212,11 @@ impl Managed {
                 }
                 bellwether_broker::fs::register_ceph_mount(&path, &self.dir.conf())
                     .context("register", &path)?;
-                *self.known().client.insert(client.id)
+                *self.known.lock().client.insert(client.id)
             }
         };
         let address =
-            self.known().sessions.get(&id).map(|it| format!("{it} {}", self.node.boot_id));
+            self.known.lock().sessions.get(&id).map(|it| format!("{it} {}", self.node.boot_id));
         address.map_or(Ok(()), |it| self.dir.write(CLIENT_FILE, it.as_bytes(), 0o600).map(drop))
     }
 }

@@ -50,7 +50,7 @@ impl Managed {
     pub(super) fn note_disks(&self) -> Result<Vec<Disk>> {
         let disks = self.dir.disks()?;
         self.reserve_memory(disks.len());
-        self.known().disks.clone_from(&disks);
+        self.known.lock().disks.clone_from(&disks);
         Ok(disks)
     }
 
@@ -59,7 +59,8 @@ impl Managed {
         let disks = self.blocking(Self::note_disks).await?;
         for disk in disks {
             let (uuid, outcome) = (disk.uuid, self.ensure_osd(disk).await);
-            self.known()
+            self.known
+                .lock()
                 .disk_problems
                 .insert(uuid, outcome.err().map(|it| it.0).unwrap_or_default());
         }

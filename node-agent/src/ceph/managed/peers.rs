@@ -73,7 +73,7 @@ impl Managed {
             let monitors = BTreeSet::from_iter(
                 hosts.iter().filter(|it| it.is_monitor).map(|it| NodeId(it.node)),
             );
-            self.known().reach.record(
+            self.known.lock().reach.record(
                 &answers.into_iter().flatten().collect(),
                 &monitors,
                 self.round_ms(),
@@ -82,7 +82,7 @@ impl Managed {
     }
 
     fn is_lost(&self, host: &v1::CephPeer) -> bool {
-        self.known().reach.is_gone(NodeId(host.node), ROUNDS_UNTIL_LOST * self.round_ms())
+        self.known.lock().reach.is_gone(NodeId(host.node), ROUNDS_UNTIL_LOST * self.round_ms())
     }
 
     /// Reports each loss only once. If the other hosts still reach the daemons, they rejoin and stay.
@@ -150,8 +150,8 @@ impl Managed {
         let all: Vec<Session> = self.ceph.ask(&format!("{FILE_SYSTEM}:0"), "session ls").await?;
         // An MDS that is replaying its journal knows no sessions yet.
         if !all.is_empty() {
-            self.known().sessions_read = Some(Instant::now());
-            self.known().sessions =
+            self.known.lock().sessions_read = Some(Instant::now());
+            self.known.lock().sessions =
                 all.iter().filter_map(|it| Some((it.id, it.address().ok()?))).collect();
         }
         Ok(())
@@ -170,9 +170,9 @@ impl Managed {
         clients: &[u64],
     ) -> Result<Option<Vec<u64>>> {
         let sessions = Vec::from_iter(
-            self.known().sessions.clone().into_iter().filter(|it| clients.contains(&it.0)),
+            self.known.lock().sessions.clone().into_iter().filter(|it| clients.contains(&it.0)),
         );
-        let is_gone = |for_ms| self.known().reach.is_gone(NodeId(watch.node), for_ms);
+        let is_gone = |for_ms| self.known.lock().reach.is_gone(NodeId(watch.node), for_ms);
         // With long rounds, a single lost probe must not be enough.
         let quiet_ms = watch.quiet_ms.max(ROUNDS_UNTIL_LOST * self.round_ms());
         let deadline = Instant::now() + Duration::from_millis(quiet_ms) + INTERVAL;
@@ -180,7 +180,7 @@ impl Managed {
             sleep(self.node.allow(ROUND) / 5).await;
         }
         let stale = self.node.allow(STALE);
-        let are_fresh = self.known().sessions_read.is_some_and(|at| at.elapsed() < stale);
+        let are_fresh = self.known.lock().sessions_read.is_some_and(|at| at.elapsed() < stale);
         // Older clients of the same boot have no session any more.
         let has_newest = sessions.last().is_some_and(|it| Some(&it.0) == clients.iter().max());
         if !(are_fresh && has_newest && is_gone(quiet_ms))

@@ -73,13 +73,13 @@ impl Managed {
         };
         let name = name.to_owned();
         self.blocking(move |this| {
-            let last = this.known().processes.remove(&name);
+            let last = this.known.lock().processes.remove(&name);
             let all = std::fs::read_dir("/proc")
                 .context("read", "/proc".as_ref())?
                 .flatten()
                 .map(|it| it.path());
             let found = last.into_iter().chain(all).find(|it| is_it(it));
-            this.known().processes.extend(found.clone().map(|it| (name, it)));
+            this.known.lock().processes.extend(found.clone().map(|it| (name, it)));
             Ok(found.and_then(|it| Pid::from_raw(it.file_name()?.to_str()?.parse().ok()?)))
         })
         .await
@@ -88,11 +88,11 @@ impl Managed {
     /// Whether a daemon must be started now. Fails while it keeps exiting.
     pub(super) async fn is_due(self: &Arc<Self>, name: &str) -> Result<bool> {
         let is_running = self.find(name).await?.is_some();
-        let Some((at, count)) = self.known().starts.get(name).copied() else {
+        let Some((at, count)) = self.known.lock().starts.get(name).copied() else {
             return Ok(!is_running);
         };
         if is_running && at.elapsed() > STABLE_AFTER {
-            self.known().starts.remove(name);
+            self.known.lock().starts.remove(name);
         }
         let is_due =
             !is_running && at.elapsed() > (INTERVAL * 2_u32.pow(count.min(8))).min(STABLE_AFTER);
@@ -107,8 +107,8 @@ impl Managed {
 
     pub(super) async fn start(self: &Arc<Self>, name: &str, arguments: &[String]) -> Result<()> {
         tracing::info!(daemon = name, "starting a Ceph daemon");
-        let count = self.known().starts.get(name).map_or(0, |it| it.1);
-        self.known().starts.insert(name.into(), (Instant::now(), count + 1));
+        let count = self.known.lock().starts.get(name).map_or(0, |it| it.1);
+        self.known.lock().starts.insert(name.into(), (Instant::now(), count + 1));
         let (mut daemon, unit) =
             (self.daemon_command(name), format!("--unit=bellwether-ceph-{name}.service"));
         daemon.arg("-f").args(arguments).env(RANDOM_ADDRESS, "1");
@@ -139,7 +139,7 @@ impl Managed {
             }
             sleep(INTERVAL / 10).await;
         }
-        self.known().starts.remove(name);
+        self.known.lock().starts.remove(name);
         Ok(())
     }
 }

@@ -98,7 +98,7 @@ impl Managed {
     }
 
     fn report(&self) -> v1::CephHostReport {
-        let (hosts, known) = (self.config().hosts, self.known());
+        let (hosts, known) = (self.config().hosts, self.known.lock());
         let disk = |disk: &Disk| v1::ReservedDevice {
             uuid: disk.uuid.to_string(),
             device: disk.path.display().to_string(),

@@ -52,7 +52,7 @@ impl Managed {
     pub(super) fn reserve_memory(&self, osds: usize) {
         let target = osd_target_mib();
         // An OSD exceeds its target during a recovery.
-        self.known().reserved_mib =
+        self.known.lock().reserved_mib =
             osds as u64 * (target * 5 / 4) + u64::from(self.is_monitor()) * (target * 3 / 2);
     }
 
@@ -72,8 +72,8 @@ impl Managed {
         let can_run_monitor = self.dir.check_host().is_ok()
             && (self.is_monitor() || check_monitor_ports(address).is_ok());
         self.note_release();
-        self.known().can_run_monitor = can_run_monitor;
-        self.known().address = Some(address);
+        self.known.lock().can_run_monitor = can_run_monitor;
+        self.known.lock().address = Some(address);
         if self.monitors().is_empty() {
             return Err(bellwether_ceph::Error("no monitor has been chosen yet".into()));
         }
@@ -82,11 +82,11 @@ impl Managed {
     }
 
     fn note_release(&self) {
-        if self.known().release_read.is_some_and(|at| at.elapsed() < RELEASE_INTERVAL) {
+        if self.known.lock().release_read.is_some_and(|at| at.elapsed() < RELEASE_INTERVAL) {
             return;
         }
         let release = installed_release();
-        let mut known = self.known();
+        let mut known = self.known.lock();
         known.release = release;
         known.release_read = release.map(|_| Instant::now());
     }

@@ -5,8 +5,9 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use rustix::fs::{major, minor};
 
 use super::layout::{Layout, attribute, running_paths};
@@ -92,10 +93,6 @@ fn open_path(sysfs: &Path) -> Option<File> {
 /// The LUNs that this process has reserved. They belong to one VM, because a VMM runs one.
 static RESERVED: Mutex<Vec<HeldLun>> = Mutex::new(Vec::new());
 
-fn reserved() -> MutexGuard<'static, Vec<HeldLun>> {
-    RESERVED.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// A LUN that this process has reserved. The handle does nothing after `release_if_taken`.
 #[derive(Clone, Debug)]
 pub(crate) struct HeldLun(Arc<Mutex<Option<(Lun, Reservation)>>>);
@@ -114,17 +111,17 @@ impl HeldLun {
         // Another host may have overwritten blocks that this host has cached.
         scsi::drop_cache(file)?;
         let handle = Self(Arc::new(Mutex::new(Some((lun, reservation)))));
-        reserved().push(handle.clone());
+        RESERVED.lock().push(handle.clone());
         Ok(Ok(handle))
     }
 
     pub(crate) fn all() -> Vec<Self> {
-        reserved().clone()
+        RESERVED.lock().clone()
     }
 
     /// Moves the reservation to a later epoch; false if it was preempted.
     pub(crate) fn raise(&self, key: ReservationKey) -> io::Result<bool> {
-        let mut held = self.lock();
+        let mut held = self.0.lock();
         let Some((lun, reservation)) = held.as_mut() else { return Ok(false) };
         let registered = lun.paths.clone();
         let paths = lun.open_paths();
@@ -137,14 +134,14 @@ impl HeldLun {
     /// Releases our reservation if the LUN had none before we reserved it. In either case, this handle and its clones
     /// do nothing afterwards.
     pub(crate) fn release_if_taken(&self) -> io::Result<()> {
-        reserved().retain(|other| !Arc::ptr_eq(&other.0, &self.0));
-        let Some((mut lun, reservation)) = self.lock().take() else { return Ok(()) };
+        RESERVED.lock().retain(|other| !Arc::ptr_eq(&other.0, &self.0));
+        let Some((mut lun, reservation)) = self.0.lock().take() else { return Ok(()) };
         super::release_if_taken(&lun.open_paths()?, reservation)
     }
 
     /// See [`crate::ReservedLun::has_new_path`].
     pub fn has_new_path(&self) -> bool {
-        let mut held = self.lock();
+        let mut held = self.0.lock();
         let Some((Lun { layout: Layout::Multipath(map), paths, .. }, _)) = held.as_mut() else {
             return false;
         };
@@ -155,13 +152,9 @@ impl HeldLun {
 
     /// See [`crate::ReservedLun::register_paths`].
     pub fn register_paths(&self) -> io::Result<bool> {
-        let mut held = self.lock();
+        let mut held = self.0.lock();
         let Some((lun, reservation)) = held.as_mut() else { return Ok(true) };
         scsi::drop_cache(&lun.file)?;
         super::register_again(&lun.open_paths()?, *reservation)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Option<(Lun, Reservation)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -6,14 +6,14 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 
 use bellwether_broker::{Grants, refused};
 use bellwether_types::VmId;
+use parking_lot::Mutex;
 use rustix::fs::{AtFlags, OFlags, StatxFlags, fcntl_getfl, statx};
 
-use super::lock;
 use crate::disk::{HeldLock, how_to_open};
 use crate::ownership::{self, OWNER_CHANGED, OWNERS};
 use crate::reservation::HeldLun;
@@ -47,7 +47,7 @@ pub(super) struct Disks {
 impl Disks {
     /// Notes which disks are no longer granted.
     pub fn follow(&self, grants: &Grants) {
-        for opened in lock(&self.opened).values_mut() {
+        for opened in self.opened.lock().values_mut() {
             opened.is_granted &= grants.disks.iter().any(|disk| disk.path == opened.path);
         }
     }
@@ -56,7 +56,7 @@ impl Disks {
     /// has been locked under an owner, because a runner that was shut out would otherwise get its disks back.
     pub fn forget_owners(&self) {
         if !self.has_locked_as_owner() {
-            lock(&self.opened).retain(|(_, read_only), _| *read_only);
+            self.opened.lock().retain(|(_, read_only), _| *read_only);
         }
     }
 
@@ -80,7 +80,7 @@ impl Disks {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, text));
         }
         let key = (id_of(&handle)?, read_only);
-        let before = lock(&self.opened).get(&key).filter(|it| it.is_granted).map(|it| it.owner);
+        let before = self.opened.lock().get(&key).filter(|it| it.is_granted).map(|it| it.owner);
         let owner = match before {
             Some(None) => None,
             Some(Some(ours)) => match ownership::owner_of(&handle)? {
@@ -96,7 +96,7 @@ impl Disks {
             None => None,
         };
         let file = ownership::open_as(owner, &handle, how_to_open(read_only).flags(flags))?;
-        let mut opened = lock(&self.opened);
+        let mut opened = self.opened.lock();
         if opened.len() >= FILES_MAX {
             opened.retain(|_, it| it.is_granted);
         }
@@ -109,14 +109,14 @@ impl Disks {
 
     pub fn identity_of(&self, disk: &File) -> Option<u32> {
         let key = (id_of(disk).ok()?, false);
-        lock(&self.opened).get(&key)?.owner
+        self.opened.lock().get(&key)?.owner
     }
 
     /// The granted disk that a descriptor from the VMM refers to, and whether the descriptor is read-only.
     fn find(&self, disk: &File) -> io::Result<(Opened, bool)> {
         let read_only = !fcntl_getfl(disk)?.intersects(OFlags::WRONLY | OFlags::RDWR);
         let key = (id_of(disk)?, read_only);
-        let opened = lock(&self.opened).get(&key).filter(|it| it.is_granted).cloned();
+        let opened = self.opened.lock().get(&key).filter(|it| it.is_granted).cloned();
         Ok((
             opened.ok_or_else(|| refused("this for a file that is not a granted disk"))?,
             read_only,
@@ -132,7 +132,7 @@ impl Disks {
         shown_vm: Option<VmId>,
     ) -> io::Result<Result<(u64, bool), DiskLockError>> {
         let (Opened { path, owner, .. }, read_only) = self.find(disk)?;
-        if lock(&self.locks).len() >= LOCKS_MAX {
+        if self.locks.lock().len() >= LOCKS_MAX {
             return Err(refused(format_args!("more than {LOCKS_MAX} disk locks")));
         }
         Ok(HeldLock::acquire((disk, owner), &path, read_only, key).map(|held| {
@@ -143,19 +143,19 @@ impl Disks {
                 }
             }
             let locked = (self.next_lock.fetch_add(1, Ordering::Relaxed), held.lun().is_some());
-            lock(&self.locks).insert(locked.0, Arc::new(held));
+            self.locks.lock().insert(locked.0, Arc::new(held));
             locked
         }))
     }
 
     pub fn unlock(&self, number: u64) {
-        let held = lock(&self.locks).remove(&number);
+        let held = self.locks.lock().remove(&number);
         // Dropping the disk lock waits for the storage, so drop it only after the mutex of `locks` is released.
         drop(held);
     }
 
     pub fn held(&self, number: u64) -> io::Result<Arc<HeldLock>> {
-        lock(&self.locks).get(&number).cloned().ok_or_else(|| refused("a lock that is not held"))
+        self.locks.lock().get(&number).cloned().ok_or_else(|| refused("a lock that is not held"))
     }
 
     pub fn lun(&self, number: u64) -> io::Result<HeldLun> {

@@ -1,8 +1,8 @@
 //! Lets [`crate::ClaimError`] and [`crate::DiskLockError`] reach a jailed VMM unchanged.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Deserializer};
 
 /// The name of a step that failed. Serde's derive would try to borrow a plain `&str` field from the message; this alias
@@ -14,7 +14,7 @@ pub type Operation = &'static str;
 pub fn operation<'de, D: Deserializer<'de>>(from: D) -> Result<Operation, D::Error> {
     static KNOWN: Mutex<BTreeSet<Operation>> = Mutex::new(BTreeSet::new());
     let name = String::deserialize(from)?;
-    let mut known = KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut known = KNOWN.lock();
     let name: Operation = known.get(name.as_str()).copied().unwrap_or_else(|| name.leak());
     known.insert(name);
     Ok(name)

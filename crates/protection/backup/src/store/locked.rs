@@ -7,11 +7,12 @@
 use std::collections::HashMap;
 use std::fmt;
 use std::ops::Range;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use jiff::Timestamp;
+use parking_lot::Mutex;
 
 use super::s3::{S3, is_absent, is_declined};
 use super::versions::{Retention, Version, Versions};
@@ -19,7 +20,6 @@ use super::{Object, READ_BYTES_MAX, Reads, S3Location, Store};
 use crate::keys::{Config, random};
 use crate::names::{ABORTED, BACKUPS, CONFIGS, PACKS, TEMPORARY};
 use crate::refusal::{Answer, read_one};
-use crate::threads::lock;
 use crate::{Error, ErrorKind, Result};
 
 /// The lock on the object with which a server is checked. S3 refuses clients whose clock is off by half of this.
@@ -210,11 +210,12 @@ impl Locked {
     }
 
     fn known(&self, name: &str) -> Result<Vec<Version>> {
-        if let Some(known) = lock(&self.listed).get(name) {
+        if let Some(known) = self.listed.lock().get(name) {
             return Ok(known.clone());
         }
         let versions = self.history(name)?;
-        lock(&self.listed)
+        self.listed
+            .lock()
             .extend((!versions.is_empty()).then(|| (name.to_owned(), versions.clone())));
         Ok(versions)
     }
@@ -300,7 +301,7 @@ impl Store for Locked {
             Some(Object { name, bytes: oldest.bytes, modified: oldest.modified })
         };
         let objects = all.iter().filter_map(object).collect();
-        lock(&self.listed).extend(all);
+        self.listed.lock().extend(all);
         Ok(objects)
     }
 

@@ -1,10 +1,11 @@
 //! Tests garbage collection, with a crash or concurrent work injected at each storage request in turn.
 
 use std::fs;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
-use std::sync::{Arc, Mutex};
 
 use bellwether_backup::{ErrorKind, Progress, Repository, Result, Tuning};
+use parking_lot::Mutex;
 
 use crate::memory::{Client, Target, outage};
 use crate::support::*;
@@ -232,10 +233,10 @@ fn a_backup_that_starts_during_a_prune_and_outlasts_it_is_intact() {
     let ((pruner, client), writer) = (target.client(PATIENT), repository.clone());
     let running = Arc::new(Mutex::new(None));
     let slot = running.clone();
-    let fault = once(move || *slot.lock().unwrap() = Some(upload(&writer, &disk(seeds("new")))));
+    let fault = once(move || *slot.lock() = Some(upload(&writer, &disk(seeds("new")))));
     at_each_request(&target, &client, true, fault, || {
         prune(&pruner);
-        if let Some(writer) = running.lock().unwrap().take() {
+        if let Some(writer) = running.lock().take() {
             writer.unwrap().commit(manifest("new")).unwrap();
         }
         assert_recovers(&target, &repository);

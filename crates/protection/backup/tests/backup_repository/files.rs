@@ -1,10 +1,11 @@
 //! Writing and reading files.
 
 use std::fs;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bellwether_backup::{BackupFile, CHUNK_BYTES, ErrorKind, Manifest, Repository, Tuning};
+use parking_lot::Mutex;
 
 use crate::memory::Target;
 use crate::support::*;
@@ -132,12 +133,12 @@ fn a_huge_sparse_file_is_read_with_few_requests_and_without_the_index() {
     let requests = Arc::new(Mutex::new(Vec::new()));
     let log = requests.clone();
     client.intercept(move |operation, name| {
-        log.lock().unwrap().push(format!("{operation} {}", &name[..5]));
+        log.lock().push(format!("{operation} {}", &name[..5]));
         Ok(())
     });
     let reader = repository.reader(&backup.files[0]).unwrap();
     assert!(reader.read_at(65_536 * CHUNK, CHUNK_BYTES).unwrap() == disk([65_536]));
-    assert_eq!(*requests.lock().unwrap(), ["get packs"; 5], "four nodes and the chunk");
+    assert_eq!(*requests.lock(), ["get packs"; 5], "four nodes and the chunk");
 
     let zero_until = |chunk: u64| reader.zero_until(chunk * CHUNK + 1).unwrap();
     assert_eq!(zero_until(0), 255 * CHUNK);
@@ -155,11 +156,11 @@ fn neighbouring_chunks_are_read_with_one_request() {
     let requests = Arc::new(Mutex::new(0));
     let count = requests.clone();
     client.intercept(move |_, _| {
-        *count.lock().unwrap() += 1;
+        *count.lock() += 1;
         Ok(())
     });
     assert_restores(&repository, &backup, &disk(1..=16));
-    assert_eq!(*requests.lock().unwrap(), 2, "the map and the chunks");
+    assert_eq!(*requests.lock(), 2, "the map and the chunks");
 }
 
 #[test]

@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Range;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use bellwether_backup::{Error, ErrorKind, Object, Repository, Result, Store, Tuning};
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use crate::support::KEY;
 
@@ -27,15 +28,15 @@ impl Target {
     }
 
     pub fn snapshot(&self) -> Objects {
-        self.objects.lock().unwrap().clone()
+        self.objects.lock().clone()
     }
 
     pub fn revert(&self, snapshot: &Objects) {
-        self.objects.lock().unwrap().clone_from(snapshot);
+        self.objects.lock().clone_from(snapshot);
     }
 
     pub fn bytes(&self, prefix: &str) -> u64 {
-        bytes(&self.objects.lock().unwrap(), prefix)
+        bytes(&self.objects.lock(), prefix)
     }
 
     pub fn count(&self, prefix: &str) -> usize {
@@ -43,7 +44,7 @@ impl Target {
     }
 
     pub fn set_capacity(&self, bytes: Option<u64>) {
-        *self.capacity.lock().unwrap() = bytes;
+        *self.capacity.lock() = bytes;
     }
 }
 
@@ -60,11 +61,11 @@ impl Client {
     /// Installs a hook. It is called before each request with the operation and the object's name, and again after each
     /// write with the operation `"reply"`.
     pub fn intercept(&self, hook: impl Fn(&str, &str) -> Result<()> + Send + Sync + 'static) {
-        *self.hook.lock().unwrap() = Some(Arc::new(hook));
+        *self.hook.lock() = Some(Arc::new(hook));
     }
 
     fn step(&self, operation: &str, name: &str) -> Result<()> {
-        let hook = self.hook.lock().unwrap().clone();
+        let hook = self.hook.lock().clone();
         hook.map_or(Ok(()), |hook| hook(operation, name))
     }
 }
@@ -76,8 +77,8 @@ pub fn outage() -> Error {
 impl Store for Client {
     fn put(&self, name: &str, data: Bytes) -> Result<()> {
         self.step("put", name)?;
-        let mut objects = self.target.objects.lock().unwrap();
-        let capacity = self.target.capacity.lock().unwrap().unwrap_or(u64::MAX);
+        let mut objects = self.target.objects.lock();
+        let capacity = self.target.capacity.lock().unwrap_or(u64::MAX);
         if !data.is_empty() && bytes(&objects, "") + data.len() as u64 > capacity {
             return Err(Error::new(ErrorKind::Full, "the target is full"));
         }
@@ -89,7 +90,7 @@ impl Store for Client {
     fn get(&self, name: &str, range: Option<Range<u64>>) -> Result<Option<Bytes>> {
         self.step("get", name)?;
         let range = range.unwrap_or(0..u64::MAX);
-        Ok(self.target.objects.lock().unwrap().get(name).map(|data| {
+        Ok(self.target.objects.lock().get(name).map(|data| {
             let [start, end] = [range.start, range.end].map(|it| data.len().min(it as usize));
             data.slice(start..end)
         }))
@@ -106,7 +107,7 @@ impl Store for Client {
 
     fn delete(&self, name: &str) -> Result<()> {
         self.step("delete", name)?;
-        self.target.objects.lock().unwrap().remove(name);
+        self.target.objects.lock().remove(name);
         Ok(())
     }
 

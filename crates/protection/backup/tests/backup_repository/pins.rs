@@ -1,9 +1,10 @@
 //! Pins, against deletions by another cluster.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
-use std::sync::{Arc, Mutex};
 
 use bellwether_backup::{ErrorKind, Pin};
+use parking_lot::Mutex;
 
 use crate::memory::{Target, outage};
 use crate::support::*;
@@ -21,12 +22,12 @@ fn a_pin_that_succeeds_at_any_step_of_a_deletion_keeps_the_backup() {
         let (other, wanted, result) = (restorer.clone(), pin.clone(), pinned.clone());
         client.intercept(move |_, _| {
             if requests.fetch_add(1, SeqCst) == step {
-                *result.lock().unwrap() = Some(other.pin(&wanted));
+                *result.lock() = Some(other.pin(&wanted));
             }
             Ok(())
         });
         let kept_by = pruner.delete_unless_pinned(&backup.id, "east").unwrap();
-        let Some(pinned) = pinned.lock().unwrap().take() else { break };
+        let Some(pinned) = pinned.lock().take() else { break };
         match &pinned {
             Ok(()) => {
                 assert_eq!(kept_by.as_ref(), Some(&pin));

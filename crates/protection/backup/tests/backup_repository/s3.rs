@@ -3,12 +3,13 @@
 use std::fs;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
 use bellwether_backup::{ErrorKind, Location, Repository, S3Location};
 use bellwether_test_support::minio::{ACCESS_KEY, Minio, SECRET_KEY};
+use parking_lot::Mutex;
 use tempfile::TempDir;
 
 use crate::support::*;
@@ -81,7 +82,7 @@ pub fn proxy(
     thread::spawn(move || {
         for client in listener.incoming().flatten() {
             let choose = choose.clone();
-            thread::spawn(move || relay(&client, server, |line| choose.lock().unwrap()(line)));
+            thread::spawn(move || relay(&client, server, |line| choose.lock()(line)));
         }
     });
     location
@@ -200,7 +201,7 @@ fn a_repository_on_s3_survives_errors_short_replies_and_stalls() {
         let line = head.lines().next().unwrap();
         let kinds = ["list-type", "PUT", "GET", "DELETE"];
         let kind = kinds.into_iter().find(|kind| line.contains(kind)).unwrap();
-        let mut log = log.lock().unwrap();
+        let mut log = log.lock();
         let count = log.iter().filter(|it| it.0 == kind).count();
         if count == faults.len() || log.iter().any(|it| it.1 == line) {
             return Fault::None;
@@ -210,7 +211,7 @@ fn a_repository_on_s3_survives_errors_short_replies_and_stalls() {
     });
     let store = Location::S3(location).store(Duration::from_secs(1)).unwrap();
     exercise(&Repository::open_or_create_in(store, KEY).unwrap().0.with_tuning(PATIENT));
-    assert_eq!(seen.lock().unwrap().len(), 4 * faults.len());
+    assert_eq!(seen.lock().len(), 4 * faults.len());
 }
 
 #[test]

@@ -2,13 +2,13 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
 use std::time::Duration;
 
 use bellwether_backup::{
     BackupFile, CHUNK_BYTES, Collected, Error, Location, Manifest, Progress, Repository, Result,
     Tuning, Writer,
 };
+use parking_lot::Mutex;
 use tempfile::TempDir;
 
 pub const KEY: &[u8] = b"correct horse battery staple";
@@ -65,14 +65,14 @@ pub fn restore(repository: &Repository, backup: &Manifest) -> Result<Vec<u8>> {
     let out = Mutex::new(vec![0; reader.bytes() as usize]);
     let reached = Mutex::new(0);
     let keep = |offset: u64, data: &[u8]| {
-        assert!(offset >= *reached.lock().unwrap(), "a chunk was reported before it was read");
-        out.lock().unwrap()[offset as usize..][..data.len()].copy_from_slice(data);
+        assert!(offset >= *reached.lock(), "a chunk was reported before it was read");
+        out.lock()[offset as usize..][..data.len()].copy_from_slice(data);
         Ok::<_, Error>(())
     };
-    reader.read_from(0, &progress, keep, |offset| *reached.lock().unwrap() = offset)?;
-    assert_eq!(reached.into_inner().unwrap(), reader.bytes());
+    reader.read_from(0, &progress, keep, |offset| *reached.lock() = offset)?;
+    assert_eq!(reached.into_inner(), reader.bytes());
     assert_eq!((progress.bytes(), progress.total_bytes()), (reader.bytes(), reader.bytes()));
-    Ok(out.into_inner().unwrap())
+    Ok(out.into_inner())
 }
 
 #[track_caller]

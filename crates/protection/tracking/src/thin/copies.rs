@@ -5,10 +5,10 @@ use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::slice::from_ref;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bellwether_broker::fs::{self, SpaceReserve, is_zero};
+use parking_lot::Mutex;
 
 use super::copy::{Buffer, invalidate, punch};
 use super::{Advance, Invalid, LockedDisk, ThinCopy, confirm, list};
@@ -65,7 +65,7 @@ impl ThinCopies {
 
     /// Names the VM's directory of copies. Call it once the disk is locked.
     pub fn set_directory(&self, directory: PathBuf) {
-        let mut inner = self.lock();
+        let mut inner = self.0.lock();
         if inner.directory.is_none() {
             (inner.directory, inner.is_loaded) = (Some(directory), false);
         }
@@ -73,19 +73,19 @@ impl ThinCopies {
 
     /// Takes the copies over from the previous writer. Returns whether there are any.
     pub fn load(&self, disk: &dyn LockedDisk) -> io::Result<bool> {
-        let mut inner = self.lock();
+        let mut inner = self.0.lock();
         // This also checks for an outside write, which must not invalidate a copy that is added later.
         inner.each(disk, |_, _| Ok(())).map(|()| !inner.copies.is_empty())
     }
 
     /// Begins a checkpoint, without I/O. [`Self::load`] must precede the copy's creation. The disk must be drained and flushed.
     pub fn add(&self, copy: ThinCopy) {
-        self.lock().copies.push(copy);
+        self.0.lock().copies.push(copy);
     }
 
     /// Whether `range` may be changed right now. If not, call [`Self::preserve`].
     pub fn allows(&self, range: &Range<u64>) -> bool {
-        let mut inner = self.lock();
+        let mut inner = self.0.lock();
         if matches!(inner.guest, Guest::Quiet(_)) {
             return false;
         }
@@ -95,12 +95,12 @@ impl ThinCopies {
 
     /// Whether to call [`Self::note_quiet`] when the guest pauses its writes. It never waits.
     pub fn awaits_quiet(&self) -> bool {
-        self.0.try_lock().map_or(true, |it| it.awaits_quiet())
+        self.0.try_lock().is_none_or(|it| it.awaits_quiet())
     }
 
     /// From now until the next write through these copies, any change of the disk invalidates them.
     pub fn note_quiet(&self, disk: &dyn LockedDisk, is_drained: impl FnOnce() -> bool) {
-        if let Ok(mut inner) = self.0.try_lock()
+        if let Some(mut inner) = self.0.try_lock()
             && inner.awaits_quiet()
             && is_drained()
         {
@@ -116,7 +116,7 @@ impl ThinCopies {
     /// Preserves a bounded part of these ranges, and returns whether they may now be changed. A copy that cannot take them
     /// becomes invalid. After an error, the change must wait and try again.
     pub fn preserve(&self, disk: &dyn LockedDisk, ranges: &[Range<u64>]) -> io::Result<bool> {
-        let mut inner = self.lock();
+        let mut inner = self.0.lock();
         inner.is_write_waiting = true;
         let is_done = inner.preserve(disk, ranges);
         inner.is_write_waiting = false;
@@ -139,7 +139,7 @@ impl ThinCopies {
     /// Releases deleted copies, and watches an idle disk for other writers. Call it every [`crate::SAVE_PERIOD`].
     /// `is_drained` tells, without waiting, whether no request is in flight.
     pub fn tend(&self, disk: &dyn LockedDisk, is_drained: impl FnOnce() -> bool) -> io::Result<()> {
-        let mut inner = self.lock();
+        let mut inner = self.0.lock();
         confirm(disk)?;
         inner.copies.retain(|it| !it.is_full());
         let is_idle = !std::mem::take(&mut inner.is_written) && is_drained();
@@ -150,7 +150,7 @@ impl ThinCopies {
 
     /// Records the version of the drained disk, and closes the copies for its next writer.
     pub fn settle(&self, disk: &dyn LockedDisk) -> io::Result<()> {
-        let mut inner = self.lock();
+        let mut inner = self.0.lock();
         if inner.copies.is_empty() {
             return Ok(());
         }
@@ -168,13 +168,13 @@ impl ThinCopies {
         let file = disk.file().metadata()?;
         let mut needed = 0;
         // CephFS reports every file as fully allocated.
-        for copy in self.lock().copies.iter().filter(|_| !fs::may_be_cephfs(disk.file())) {
+        for copy in self.0.lock().copies.iter().filter(|_| !fs::may_be_cephfs(disk.file())) {
             needed += (file.blocks() * 512).min(copy.bytes() - copy.preserved_bytes());
             SpaceReserve::check(fs::parent(&copy.path), needed)?;
         }
         for start in (0..file.len()).step_by(FILL_BYTES as usize) {
             let part = start..file.len().min(start + FILL_BYTES);
-            while !self.lock().preserve(disk, from_ref(&part))? {
+            while !self.0.lock().preserve(disk, from_ref(&part))? {
                 advance(0)?;
             }
             advance(part.end - start)?;
@@ -184,7 +184,7 @@ impl ThinCopies {
 
     /// Invalidates the copies that are not full.
     pub fn give_up(&self, disk: &dyn LockedDisk, why: Invalid) -> io::Result<()> {
-        let inner = self.lock();
+        let inner = self.0.lock();
         for path in inner.directory.as_deref().map(list).transpose()?.unwrap_or_default() {
             if ThinCopy::open(&path, &inner.disk, disk.file()).is_ok_and(|it| !it.is_full()) {
                 invalidate(&path, why)?;
@@ -202,7 +202,7 @@ impl ThinCopies {
         let lacking = |copy: &ThinCopy| {
             runs.iter().flat_map(|it| copy.lacking(it)).count() as u64 * crate::BLOCK_BYTES
         };
-        match self.lock().copies.iter().map(|it| lacking(it).min(used)).sum() {
+        match self.0.lock().copies.iter().map(|it| lacking(it).min(used)).sum() {
             0 => Ok(()),
             needed => SpaceReserve::check(fs::parent(&to.path), needed),
         }
@@ -210,9 +210,9 @@ impl ThinCopies {
 
     /// Reverts the disk to a verified copy. The other copies stay valid, and an interrupted call can be repeated.
     pub fn revert(&self, disk: &dyn LockedDisk, to: &ThinCopy, advance: Advance) -> io::Result<()> {
-        self.lock().source = Some(to.path.clone());
+        self.0.lock().source = Some(to.path.clone());
         let reverted = self.write_back(disk, to, advance);
-        self.lock().source = None;
+        self.0.lock().source = None;
         reverted.and_then(|()| self.settle(disk))
     }
 
@@ -241,14 +241,9 @@ impl ThinCopies {
             }
         }
         disk.sync()?;
-        self.lock().each(
-            disk,
-            |copy, _| if copy.path == to.path && !is_full { copy.clear() } else { Ok(()) },
-        )
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().each(disk, |copy, _| {
+            if copy.path == to.path && !is_full { copy.clear() } else { Ok(()) }
+        })
     }
 }
 

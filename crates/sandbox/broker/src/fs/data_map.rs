@@ -12,10 +12,10 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::mpsc::{self, RecvTimeoutError};
-use std::sync::{Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rustix::fs::XattrFlags;
 
 use super::operation::{Outcome, Request};
@@ -57,7 +57,7 @@ impl DataMap {
         let _detached = thread::Builder::new().spawn(move || {
             // Abandoned listings must not use up the channels to the jailer.
             static TURN: Mutex<()> = Mutex::new(());
-            let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
+            let _turn = TURN.lock();
             sender.send(Self::list(&own)).is_ok()
         });
         loop {
@@ -166,7 +166,7 @@ pub(super) fn stored_extents(file: &File) -> Option<Vec<Range<u64>>> {
     let mut reopened = File::open(own).ok()?;
     reopened.read_exact(&mut [0]).and_then(|()| reopened.sync_all()).ok()?;
 
-    let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
+    let _turn = TURN.lock();
     let mut rados = Command::new("/usr/bin/rados");
     rados.env_clear().arg("--conf").arg(conf).args([
         "--rados-osd-op-timeout=60",
