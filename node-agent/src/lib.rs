@@ -19,6 +19,7 @@
 //! - [`storage`], [`inspect`], [`owner_fencing`]: the shared storage, and how it fences this node.
 //! - [`ceph`]: fencing on CephFS.
 //! - [`host_commands`]: the commands and the reboot of a rolling maintenance.
+//! - [`networks`]: the bridges, VXLAN, DHCP and firewall rules of managed networks.
 //! - `backups`: starts the data movers, and relays their messages.
 //!
 //! *Ownership.* A VM's record belongs to its owner task, the lease to the renewal task, and the files in the runtime
@@ -50,7 +51,7 @@ pub mod launch;
 pub mod leave;
 mod lookups;
 mod migration;
-mod networks;
+pub mod networks;
 pub mod node;
 mod numa;
 pub mod own_files;

@@ -4,6 +4,7 @@
 mod common;
 mod host_backups;
 mod host_files;
+mod networks;
 mod orders;
 mod real_vmm;
 mod safety;

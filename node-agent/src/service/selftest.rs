@@ -82,9 +82,9 @@ fn check_bridges(bridges: &BTreeMap<String, BTreeSet<u32>>) -> Vec<Check> {
     if bridges.is_empty() {
         return Vec::new();
     }
-    let firewall = bellwether_network::firewall_problems(bridges.keys().map(String::as_str));
+    let firewall = crate::networks::firewall_problems(bridges.keys().map(String::as_str));
     let mut warnings = Vec::new();
-    for problems in [firewall, bellwether_network::vlan_problems(bridges)] {
+    for problems in [firewall, crate::networks::vlan_problems(bridges)] {
         warnings.extend(problems.unwrap_or_else(|error| vec![error.to_string()]));
     }
     let check =

@@ -1,5 +1,4 @@
 //! Managed networks with the real kernel, iproute2, nft and dnsmasq.
-#![cfg(test)]
 
 mod filters;
 mod host;

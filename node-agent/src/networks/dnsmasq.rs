@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
-use crate::program::{DNSMASQ, await_exit};
-use crate::{Error, Lease, Overlay};
+use super::program::{DNSMASQ, await_exit};
+use super::{Error, Lease, Overlay};
 
 const CONFIG_FILE: &str = "dnsmasq.conf";
 const PID_FILE: &str = "dnsmasq.pid";

@@ -13,7 +13,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 use std::time::Duration;
 
-use bellwether_network::{Config, Lease, Networks, Overlay};
+use bellwether_agent::networks::{Config, Lease, Networks, Overlay};
 pub use bellwether_test_support::wait::eventually;
 use bellwether_types::Mac;
 use bellwether_types::network::tap_prefix;

@@ -15,7 +15,7 @@ use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use serde::de::DeserializeOwned;
 
-use crate::Error;
+use super::Error;
 
 /// The time limit of one program run. It is long enough to load kernel modules on a busy host.
 const RUN_TIMEOUT: Duration = Duration::from_secs(30);

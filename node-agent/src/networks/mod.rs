@@ -17,7 +17,6 @@
 //! <record>/<id>/                exists while this overlay's interfaces may exist
 //!     dnsmasq.conf  dnsmasq.pid
 //! ```
-#![forbid(unsafe_code)]
 
 mod bridges;
 mod config;
@@ -29,6 +28,7 @@ mod links;
 mod nft;
 mod program;
 mod routing;
+mod service;
 mod sources;
 
 use std::fs;
@@ -40,6 +40,7 @@ pub use error::Error;
 pub use host::{is_supported, link_mtu, routes};
 use links::Links;
 use nft::Family;
+pub(crate) use service::{NetworksService, reattach_taps};
 
 const IP_FORWARD: &str = "ipv4/ip_forward";
 

@@ -7,7 +7,6 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bellwether_network::{Config, Forward, Lease, Networks, NicFilter, Overlay, Policy, Sources};
 use bellwether_proto::v1;
 use bellwether_proto::v1::host_networks_server::HostNetworks;
 use bellwether_types::network::{Cidr, Protocol};
@@ -15,8 +14,7 @@ use bellwether_types::text::excerpt;
 use tokio::sync::Mutex;
 use tonic::{Request, Response, Status};
 
-pub use bellwether_network::is_supported;
-
+use super::{Config, Forward, Lease, Networks, NicFilter, Overlay, Policy, Sources};
 use crate::node::Node;
 
 /// The most problems that are reported, because one cause, such as a missing kernel module, may fail every network.
@@ -62,7 +60,8 @@ impl HostNetworks for NetworksService {
         request: Request<v1::NetworkConfig>,
     ) -> Result<Response<v1::NetworkStatus>, Status> {
         let request = request.into_inner();
-        let config = config(&request).map_err(Status::invalid_argument)?;
+        let config =
+            config(&request).map_err(|error| Status::invalid_argument(error.to_string()))?;
         let mut applier = Arc::clone(&self.applier).lock_owned().await;
         let (term, index) = (request.term, request.index);
         let seen = self.node.terms.record_term(term);
@@ -73,44 +72,71 @@ impl HostNetworks for NetworksService {
             return Err(Status::failed_precondition(text));
         }
         // The blocking task runs to its end even if the caller stops waiting.
-        let work = tokio::task::spawn_blocking(move || applier.apply((term, index), &config));
+        let work =
+            tokio::task::spawn_blocking(move || applier.apply(Version { term, index }, &config));
         work.await.map(Response::new).map_err(|error| Status::internal(error.to_string()))
     }
 }
 
+/// The position in the Raft log at which a configuration was made. The order of the fields makes the term count first.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Version {
+    term: u64,
+    index: u64,
+}
+
 struct Applier {
     networks: Networks,
-    /// The term and index of the newest configuration. `problem` describes the parts of it that could not be applied.
-    version: (u64, u64),
-    problem: String,
+    /// The version of the newest configuration.
+    version: Version,
+    /// Describes the parts of that configuration that could not be applied.
+    problem: Option<String>,
 }
 
 impl Applier {
     fn new(networks: Networks) -> Self {
-        Self { networks, version: (0, 0), problem: String::new() }
+        Self { networks, version: Version::default(), problem: None }
     }
 
-    fn apply(&mut self, version: (u64, u64), config: &Config) -> v1::NetworkStatus {
+    fn apply(&mut self, version: Version, config: &Config) -> v1::NetworkStatus {
         if version >= self.version {
             let problems = self.networks.apply(config);
             let texts: Vec<_> =
                 problems.iter().take(PROBLEMS_MAX).map(ToString::to_string).collect();
-            let problem = texts.join("; ");
-            if problem != self.problem && !problem.is_empty() {
-                tracing::error!(problem, "cannot set up all networks and firewall rules");
+            let problem = if texts.is_empty() { None } else { Some(texts.join("; ")) };
+            if let Some(text) = &problem
+                && problem != self.problem
+            {
+                tracing::error!(problem = text, "cannot set up all networks and firewall rules");
             }
-            (self.version, self.problem) = (version, problem);
+            self.version = version;
+            self.problem = problem;
         }
         v1::NetworkStatus {
-            problem: self.problem.clone(),
+            problem: self.problem.clone().unwrap_or_default(),
             unfiltered: self.networks.is_unfiltered(),
-            link_mtu: bellwether_network::link_mtu(config.address).unwrap_or(0),
-            routes: bellwether_network::routes().iter().map(ToString::to_string).collect(),
+            link_mtu: super::link_mtu(config.address).unwrap_or(0),
+            routes: super::routes().iter().map(ToString::to_string).collect(),
         }
     }
 }
 
-fn config(wire: &v1::NetworkConfig) -> Result<Config, String> {
+/// Why a configuration from the leader is refused. The texts are excerpts.
+#[derive(Debug, thiserror::Error)]
+enum InvalidConfig {
+    #[error("network `{name}` needs an IPv4 subnet and a VNI of 24 bits")]
+    Overlay { name: String },
+    #[error("`{0}` is not tcp or udp")]
+    Protocol(String),
+    #[error("the sources of NIC {mac} must be IPv4 addresses")]
+    Sources { mac: String },
+    #[error("`{text}` in the network configuration: {reason}")]
+    Unparsable { text: String, reason: String },
+    #[error("the {what} {value} is not from 1 to 65535")]
+    OutOfRange { what: &'static str, value: u32 },
+}
+
+fn config(wire: &v1::NetworkConfig) -> Result<Config, InvalidConfig> {
     Ok(Config {
         address: parse(&wire.address)?,
         peers: parse_all(&wire.peers)?,
@@ -120,22 +146,19 @@ fn config(wire: &v1::NetworkConfig) -> Result<Config, String> {
     })
 }
 
-fn overlay(wire: &v1::Overlay) -> Result<Overlay, String> {
+fn overlay(wire: &v1::Overlay) -> Result<Overlay, InvalidConfig> {
     let subnet: Cidr = parse(&wire.subnet)?;
     if !subnet.address().is_ipv4() || wire.vni >= 1 << 24 {
-        return Err(format!(
-            "network `{}` needs an IPv4 subnet and a VNI of 24 bits",
-            excerpt(&wire.name)
-        ));
+        return Err(InvalidConfig::Overlay { name: excerpt(&wire.name) });
     }
-    let lease = |host: &v1::DhcpHost| -> Result<Lease, String> {
+    let lease = |host: &v1::DhcpHost| -> Result<Lease, InvalidConfig> {
         Ok(Lease {
             mac: parse(&host.mac)?,
             address: parse(&host.address)?,
             name: host.name.clone(),
         })
     };
-    let node_address = Some(wire.node_address.as_str()).filter(|text| !text.is_empty());
+
     Ok(Overlay {
         name: wire.name.clone(),
         id: wire.id,
@@ -144,25 +167,32 @@ fn overlay(wire: &v1::Overlay) -> Result<Overlay, String> {
         subnet,
         gateway_address: parse(&wire.gateway_address)?,
         is_gateway: wire.is_gateway,
-        node_address: node_address.map(parse).transpose()?,
+        node_address: match wire.node_address.as_str() {
+            "" => None,
+            text => Some(parse(text)?),
+        },
         mtu: short("MTU", wire.mtu)?,
         leases: wire.hosts.iter().map(lease).collect::<Result<_, _>>()?,
         forwards: wire.forwards.iter().map(forward).collect::<Result<_, _>>()?,
     })
 }
 
-fn forward(wire: &v1::Forward) -> Result<Forward, String> {
-    let protocol = Protocol::from_word(&wire.protocol).filter(|it| *it != Protocol::Icmp);
+fn forward(wire: &v1::Forward) -> Result<Forward, InvalidConfig> {
+    let protocol = match Protocol::from_word(&wire.protocol) {
+        None | Some(Protocol::Icmp) => {
+            return Err(InvalidConfig::Protocol(excerpt(&wire.protocol)));
+        }
+        Some(protocol) => protocol,
+    };
     Ok(Forward {
-        protocol: protocol
-            .ok_or_else(|| format!("`{}` is not tcp or udp", excerpt(&wire.protocol)))?,
+        protocol,
         port: short("port", wire.port)?,
         address: parse(&wire.address)?,
         to_port: short("port", wire.to_port)?,
     })
 }
 
-fn filter(wire: &v1::NicFilter) -> Result<NicFilter, String> {
+fn filter(wire: &v1::NicFilter) -> Result<NicFilter, InvalidConfig> {
     let policy = if wire.quarantined {
         Policy::Quarantine(parse_all(&wire.allow)?)
     } else {
@@ -173,28 +203,29 @@ fn filter(wire: &v1::NicFilter) -> Result<NicFilter, String> {
         let subnet: Cidr = parse(&wire.filtered_subnet)?;
         let allowed: Vec<Cidr> = parse_all(&wire.sources)?;
         if !allowed.iter().chain([&subnet]).all(|it| it.address().is_ipv4()) {
-            return Err(format!(
-                "the sources of NIC {} must be IPv4 addresses",
-                excerpt(&wire.mac)
-            ));
+            return Err(InvalidConfig::Sources { mac: excerpt(&wire.mac) });
         }
         sources = Some(Sources { subnet, allowed });
     }
     Ok(NicFilter { mac: parse(&wire.mac)?, policy, sources })
 }
 
-fn parse<T: FromStr<Err: Display>>(text: &str) -> Result<T, String> {
-    text.parse()
-        .map_err(|error| format!("`{}` in the network configuration: {error}", excerpt(text)))
+fn parse<T: FromStr<Err: Display>>(text: &str) -> Result<T, InvalidConfig> {
+    text.parse().map_err(|error: T::Err| InvalidConfig::Unparsable {
+        text: excerpt(text),
+        reason: error.to_string(),
+    })
 }
 
-fn parse_all<T: FromStr<Err: Display>>(texts: &[String]) -> Result<Vec<T>, String> {
+fn parse_all<T: FromStr<Err: Display>>(texts: &[String]) -> Result<Vec<T>, InvalidConfig> {
     texts.iter().map(|text| parse(text)).collect()
 }
 
-fn short(what: &str, value: u32) -> Result<u16, String> {
-    let short = u16::try_from(value).ok().filter(|value| *value != 0);
-    short.ok_or_else(|| format!("the {what} {value} is not from 1 to 65535"))
+fn short(what: &'static str, value: u32) -> Result<u16, InvalidConfig> {
+    match u16::try_from(value) {
+        Ok(0) | Err(_) => Err(InvalidConfig::OutOfRange { what, value }),
+        Ok(short) => Ok(short),
+    }
 }
 
 #[cfg(test)]
@@ -250,8 +281,10 @@ mod tests {
         let mut applier = Applier::new(Networks::new(file.path().join("networks")));
         let full = config(&wire()).unwrap();
         let empty = Config { overlays: Vec::new(), filters: Vec::new(), ..full.clone() };
-        assert_eq!(applier.apply((2, 10), &empty).problem, "");
-        assert_eq!(applier.apply((2, 9), &full).problem, "");
-        assert!(applier.apply((2, 10), &full).problem.contains("cannot create"));
+        assert_eq!(applier.apply(Version { term: 2, index: 10 }, &empty).problem, "");
+        assert_eq!(applier.apply(Version { term: 2, index: 9 }, &full).problem, "");
+        assert!(
+            applier.apply(Version { term: 2, index: 10 }, &full).problem.contains("cannot create")
+        );
     }
 }

@@ -8,8 +8,8 @@ use std::path::Path;
 use bellwether_types::network::Cidr;
 use rustix::thread::{CapabilitySet, capabilities};
 
-use crate::Error;
-use crate::program::{BRIDGE, DNSMASQ, IP, NFT};
+use super::Error;
+use super::program::{BRIDGE, DNSMASQ, IP, NFT};
 
 /// A route with a shorter prefix counts as a default route. VPN clients install such routes, for example 0.0.0.0/1.
 const ROUTE_PREFIX_MIN: u32 = 8;

@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use bellwether_types::Mac;
 use bellwether_types::network::{Cidr, Direction, FirewallRule, Protocol, tap_prefix};
 
-use crate::nft::{chain, header_of, set};
-use crate::{Config, NicFilter, Policy, sources};
+use super::nft::{chain, header_of, set};
+use super::{Config, NicFilter, Policy, sources};
 
 /// How the rules match one direction of a NIC's traffic.
 struct Side {

@@ -1,9 +1,9 @@
 //! Tests `nat` and `isolated` networks: DHCP, DNS, tunnels between nodes, and what guests can and cannot reach.
 
-use bellwether_network::Forward;
+use bellwether_agent::networks::Forward;
 use bellwether_types::network::Protocol;
 
-use crate::world::{eventually, isolated, sh};
+use super::world::{eventually, isolated, sh};
 
 #[test]
 #[ignore = "needs root and the network programs"]
@@ -33,7 +33,7 @@ fn guests_get_their_leases_and_reach_each_other_across_nodes() {
         near.connect("10.88.1.3:22", &listener).assert_works();
 
         // A deleted VM's address can be leased to a new VM at once.
-        world.change(|config| config.overlays[0].leases[1].mac = crate::world::mac(1, 8));
+        world.change(|config| config.overlays[0].leases[1].mac = super::world::mac(1, 8));
         far.sh("ip link set eth0 down");
         assert_eq!(world.plug(1, 1, 8).dhcp().unwrap(), lease);
     });

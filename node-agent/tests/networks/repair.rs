@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
-use bellwether_network::{NicFilter, Policy, is_supported, link_mtu, routes};
+use bellwether_agent::networks::{NicFilter, Policy, is_supported, link_mtu, routes};
 
-use crate::world::{Node, eventually, isolated, mac, sh};
+use super::world::{Node, eventually, isolated, mac, sh};
 
 /// The node's network state, including rule handles and interface indexes, which change when something is recreated.
 fn snapshot(node: &Node) -> String {

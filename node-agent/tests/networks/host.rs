@@ -1,8 +1,8 @@
 //! Tests how managed networks coexist with the host's unmanaged networks and with its own firewall.
 
-use bellwether_network::firewall_problems;
+use bellwether_agent::networks::firewall_problems;
 
-use crate::world::{Host, World, isolated};
+use super::world::{Host, World, isolated};
 
 const FORWARDING: &str = "/proc/sys/net/ipv4/ip_forward";
 

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::Error;
-use crate::host::is_sysctl_on;
-use crate::links::Links;
-use crate::program::{BRIDGE, NFT};
+use super::Error;
+use super::host::is_sysctl_on;
+use super::links::Links;
+use super::program::{BRIDGE, NFT};
 
 /// A port with its VLANs, as `bridge` prints it.
 #[derive(Deserialize)]

@@ -9,10 +9,10 @@ use bellwether_types::network::{overlay_bridge, tap_prefix};
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::config::VXLAN_PORT;
-use crate::host::ensure_sysctl;
-use crate::program::{BRIDGE, IP};
-use crate::{Config, Error, Overlay};
+use super::config::VXLAN_PORT;
+use super::host::ensure_sysctl;
+use super::program::{BRIDGE, IP};
+use super::{Config, Error, Overlay};
 
 /// The FDB entries with this MAC address list the peers to which a VXLAN port floods.
 const FLOOD_MAC: &str = "00:00:00:00:00:00";

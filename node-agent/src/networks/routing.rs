@@ -4,9 +4,9 @@
 //! Traffic that does not touch an overlay is left to the host's own rules, unless the host routes it only because we
 //! turned forwarding on.
 
-use crate::config::VXLAN_PORT;
-use crate::nft::{chain, header_of, set};
-use crate::{Config, Forward, Overlay};
+use super::config::VXLAN_PORT;
+use super::nft::{chain, header_of, set};
+use super::{Config, Forward, Overlay};
 
 /// The destination ports that guests cannot reach through a gateway. rpcbind, NFS, iSCSI, VXLAN and NFS's mountd trust
 /// the host's address, and masquerading makes guest traffic come from that address. DHCP (67) is blocked because the

@@ -1,9 +1,9 @@
 //! Firewall rules, quarantine and address filters.
 
-use bellwether_network::{NicFilter, Policy, Sources};
+use bellwether_agent::networks::{NicFilter, Policy, Sources};
 use bellwether_types::network::tap_prefix;
 
-use crate::world::{World, isolated, mac};
+use super::world::{World, isolated, mac};
 
 fn rules(texts: &[&str]) -> Policy {
     Policy::Rules(texts.iter().map(|text| text.parse().unwrap()).collect())

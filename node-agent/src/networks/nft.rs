@@ -5,8 +5,8 @@ use std::fmt::Display;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::IpAddr;
 
-use crate::Error;
-use crate::program::NFT;
+use super::Error;
+use super::program::NFT;
 
 const TABLE: &str = "bellwether";
 

@@ -5,8 +5,8 @@
 //! All NICs share the chain, and are told apart by their MAC address, which their VMM enforces. A frame with a VLAN tag
 //! may match no allowed address, and is then dropped.
 
-use crate::NicFilter;
-use crate::nft::{chain, set};
+use super::NicFilter;
+use super::nft::{chain, set};
 
 pub const CHAIN: &str = "sources";
 
