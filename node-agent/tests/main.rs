@@ -4,7 +4,7 @@
 mod common;
 mod host_backups;
 mod host_files;
-mod networks;
+mod host_networks;
 mod orders;
 mod real_vmm;
 mod safety;

@@ -35,9 +35,10 @@ enum Selection {
 }
 
 /// The modules that do not run, and why.
-const SKIPPED: [(&str, &str); 2] = [
+const SKIPPED: [(&str, &str); 3] = [
     ("fencing", "emulated hosts are too slow for its leases"),
     ("browser", "emulated hosts are too slow for Chromium"),
+    ("host_networks", "its tests need no KVM, and run on this machine"),
 ];
 
 /// The most tests that are timed, reported and retried together.
