@@ -67,7 +67,7 @@ fn last_lines(bytes: &[u8], bytes_max: usize) -> String {
     rest.to_owned()
 }
 
-async fn output_of((name, line): (&str, &str)) -> (String, String) {
+async fn output_of(name: &str, line: &str) -> (String, String) {
     let mut words = line.split(' ');
     let mut command = tokio::process::Command::new(words.next().unwrap_or_default());
     let output = command.args(words).stdin(Stdio::null()).kill_on_drop(true).output();
@@ -88,7 +88,9 @@ impl MemberDiagnostics for DiagnosticsService {
         let this = self.clone();
         let files = tokio::task::spawn_blocking(move || this.files()).await;
         let mut files = files.map_err(|error| Status::internal(error.to_string()))?;
-        files.extend(futures::future::join_all(COMMANDS.map(output_of)).await);
+        files.extend(
+            futures::future::join_all(COMMANDS.map(|(name, line)| output_of(name, line))).await,
+        );
         Ok(Response::new(v1::SupportFiles { files }))
     }
 }

@@ -134,13 +134,14 @@ impl OwnerFencing {
     /// Blocks.
     pub fn record(&self, root: &Path, outcome: Option<Result<(), String>>) -> v1::StorageFencing {
         let real_path = root.canonicalize().unwrap_or_else(|_| root.to_owned());
-        self.record_in(&mount_table(), (root, &real_path), outcome)
+        self.record_in(&mount_table(), root, &real_path, outcome)
     }
 
     fn record_in(
         &self,
         table: &str,
-        (root, real_path): (&Path, &Path),
+        root: &Path,
+        real_path: &Path,
         outcome: Option<Result<(), String>>,
     ) -> v1::StorageFencing {
         if let (Some(outcome), Some(mount)) = (outcome, Mount::of(table, real_path)) {
@@ -189,10 +190,10 @@ mod tests {
     #[test]
     fn probe_result_survives_a_restart_but_not_a_mount_change() {
         let (data, root) = (tempfile::tempdir().unwrap(), "/srv/my vms/cluster");
-        let paths = (Path::new(root), Path::new(root));
+        let path = Path::new(root);
         let fencing = OwnerFencing::open(data.path(), true, true);
-        assert_eq!(fencing.record_in(TABLE, paths, None).method, "untested");
-        assert_eq!(fencing.record_in(TABLE, paths, Some(Ok(()))).method, "ownership");
+        assert_eq!(fencing.record_in(TABLE, path, path, None).method, "untested");
+        assert_eq!(fencing.record_in(TABLE, path, path, Some(Ok(()))).method, "ownership");
 
         let fencing = OwnerFencing::open(data.path(), true, true);
         assert_eq!(fencing.passed(TABLE), [PathBuf::from(root)]);
@@ -200,7 +201,7 @@ mod tests {
         assert_eq!(method(&fencing, &kerberos, root), "untested");
         assert!(fencing.passed(&kerberos).is_empty());
 
-        let failed = fencing.record_in(TABLE, paths, Some(Err("it accepted a write".into())));
+        let failed = fencing.record_in(TABLE, path, path, Some(Err("it accepted a write".into())));
         assert_eq!((&*failed.method, &*failed.reason), ("locks", "it accepted a write"));
         assert!(fencing.passed(TABLE).is_empty());
     }

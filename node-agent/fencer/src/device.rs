@@ -103,7 +103,7 @@ pub fn look_up(path: &Path) -> Result<Unopened, WatchdogError> {
     if !metadata.file_type().is_char_device() {
         return Err(WatchdogError::NotADevice { path: path.into() });
     }
-    Ok(Unopened::read(Path::new(SYSFS), (major(metadata.rdev()), minor(metadata.rdev()))))
+    Ok(Unopened::read(Path::new(SYSFS), major(metadata.rdev()), minor(metadata.rdev())))
 }
 
 impl Watchdog {

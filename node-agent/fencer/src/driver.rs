@@ -22,7 +22,7 @@ pub struct Unopened {
 
 impl Unopened {
     /// Looks up the character device with this major and minor number.
-    pub(crate) fn read(sysfs: &Path, (major, minor): (u32, u32)) -> Self {
+    pub(crate) fn read(sysfs: &Path, major: u32, minor: u32) -> Self {
         // `/dev/watchdog` is the same device as `/dev/watchdog0`, unless it belongs to a driver that does not use the
         // kernel's watchdog core.
         let is_misc = (major, minor) == (10, 130);
@@ -127,18 +127,18 @@ mod tests {
     #[test]
     fn nowayout_is_read_from_the_driver_that_has_the_device() {
         let ipmi = ("module/ipmi_watchdog/parameters/nowayout", "Y");
-        let found = |files: &[(&str, &str)], number| {
-            let Unopened { identity, nowayout } = Unopened::read(sysfs(files).path(), number);
+        let found = |files: &[(&str, &str)], major, minor| {
+            let Unopened { identity, nowayout } = Unopened::read(sysfs(files).path(), major, minor);
             (identity.unwrap_or_default(), nowayout)
         };
-        assert_eq!(found(&[ipmi], (10, 130)), ("IPMI".into(), Some(true)));
-        assert_eq!(found(&[(ipmi.0, "N")], (10, 130)), ("IPMI".into(), Some(false)));
-        assert_eq!(found(&[ipmi], (244, 1)), (String::new(), None));
+        assert_eq!(found(&[ipmi], 10, 130), ("IPMI".into(), Some(true)));
+        assert_eq!(found(&[(ipmi.0, "N")], 10, 130), ("IPMI".into(), Some(false)));
+        assert_eq!(found(&[ipmi], 244, 1), (String::new(), None));
         let core = [
             ipmi,
             ("class/watchdog/watchdog0/identity", "iTCO_wdt"),
             ("class/watchdog/watchdog0/nowayout", "0"),
         ];
-        assert_eq!(found(&core, (10, 130)), ("iTCO_wdt".into(), Some(false)));
+        assert_eq!(found(&core, 10, 130), ("iTCO_wdt".into(), Some(false)));
     }
 }

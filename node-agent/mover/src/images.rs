@@ -51,7 +51,7 @@ pub fn fetch(
     };
     beside(&target, link, |job| {
         let mut download = Download(draft);
-        match fetch_into(job, (&url, &reach), fetch.has_checksum, &mut download) {
+        match fetch_into(job, &url, &reach, fetch.has_checksum, &mut download) {
             Ok(()) => Ok(download.0.commit()?),
             // The job was cancelled, perhaps only because the leader changed, so keep the partial file for the next
             // attempt. If the task itself was cancelled, the leader removes the file.
@@ -104,7 +104,8 @@ pub fn import(import: &v1::ImportJob, link: &Link) -> Result<v1::BackupProgress>
         }
         import_disk(
             job,
-            (&source, image),
+            &source,
+            image,
             parse_unless(&import.format, "auto")?,
             import.disks.get(&0),
         )
@@ -113,7 +114,8 @@ pub fn import(import: &v1::ImportJob, link: &Link) -> Result<v1::BackupProgress>
 
 fn import_disk(
     job: &Job,
-    (source, image): (&Target, Image),
+    source: &Target,
+    image: Image,
     format: Option<Format>,
     disk: Option<&v1::FileRef>,
 ) -> Result<()> {
@@ -125,7 +127,7 @@ fn import_disk(
                 let text = "the file is not a disk image; check it, or give the format `raw` to have it padded";
                 return Err(Status::invalid_argument(text).into());
             }
-            return write(job, (&raw, raw.bytes()), disk);
+            return write(job, &raw, raw.bytes(), disk);
         }
         disk.create_directories()?;
         fs::rename(source.path(), disk.path()).context("rename", source.path())?;
@@ -137,7 +139,7 @@ fn import_disk(
     } else {
         image.to_raw(job, format, &Companions::default())?
     };
-    write(job, (&raw, raw.bytes()), disk)
+    write(job, &raw, raw.bytes(), disk)
 }
 
 fn import_appliance(job: &Job, import: &v1::ImportJob, image: Image, link: &Link) -> Result<()> {
@@ -150,21 +152,21 @@ fn import_appliance(job: &Job, import: &v1::ImportJob, image: Image, link: &Link
         (0..).take(appliance.disk_count()).filter_map(|it| import.disks.get_key_value(&it))
     {
         let (raw, bytes) = appliance.disk(job, *index as usize)?;
-        write(job, (&raw, bytes), target(Some(disk))?)?;
+        write(job, &raw, bytes, target(Some(disk))?)?;
     }
     if let Some(cd) = &import.cd
         && let Some(iso) = appliance.cd(job)?
     {
-        write(job, (&iso, iso.bytes()), target(Some(cd))?)?;
+        write(job, &iso, iso.bytes(), target(Some(cd))?)?;
     }
     link.send(mover_output::Kind::Appliance(appliance.description()))
 }
 
 /// Creates the target file with the contents of `raw`, extended to at least `bytes`.
-fn write(job: &Job, (raw, bytes): (&Source, u64), target: Target) -> Result<()> {
+fn write(job: &Job, raw: &Source, bytes: u64, target: Target) -> Result<()> {
     pass("mover-importing")?;
-    let (file, mut written) =
-        (Restored::create(target, bytes.next_multiple_of(SECTOR_BYTES))?, Ok(()));
+    let file = Restored::create(target, bytes.next_multiple_of(SECTOR_BYTES))?;
+    let mut written = Ok(());
     let _stopped_by_an_error = for_each_extent(job, "writing the disk", raw, |offset, data| {
         written = file.write(offset, data);
         if written.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }

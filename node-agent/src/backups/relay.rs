@@ -49,7 +49,8 @@ impl Mover {
         let forward = async {
             match relay_inputs(
                 &self.job,
-                (&self.own_files, files),
+                &self.own_files,
+                files,
                 self.grants.as_mut(),
                 inputs,
                 stdin,
@@ -99,7 +100,8 @@ impl Mover {
 /// A failure of the mover itself shows in its output.
 async fn relay_inputs(
     job: &v1::MoverJob,
-    (own, files): (&OwnFiles, &FilesService),
+    own: &OwnFiles,
+    files: &FilesService,
     mut grants: Option<&mut GrantsFile>,
     mut inputs: Streaming<v1::MoverInput>,
     mut stdin: ChildStdin,

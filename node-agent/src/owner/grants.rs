@@ -15,11 +15,12 @@ use bellwether_claim::claim_path;
 use bellwether_proto::v1;
 use bellwether_proto::v1::mirror_disk_request::Verb;
 use bellwether_types::encryption::is_encrypted;
-use bellwether_types::vm::{DiskSpec, NicSpec, Spec};
+use bellwether_types::vm::{DiskSpec, NicSpec};
 use bellwether_types::{Epoch, Mac, VmId};
 
 use super::files::on_storage;
-use super::{Body, Prepare, VmHost};
+use super::start::Start;
+use super::{Body, VmHost};
 use crate::node::Node;
 
 /// The longest that the VM's other commands wait while the target of a disk move is examined.
@@ -74,14 +75,10 @@ _ => format!("give the VMM a disk's key: {}; try again", status.message()),
 }
 
 /// The grants of a VMM that is about to start.
-pub(super) fn initial(
-    node: &Node,
-    (vm, epoch): (VmId, Epoch),
-    (spec, after_hotplug): (&Spec, &Devices),
-    prepare: &Prepare,
-    by_owner: &[PathBuf],
-) -> Grants {
-    let (home, storage) = (node.runtime.home(vm, epoch), prepare.storage.as_path());
+pub(super) fn initial(node: &Node, vm: VmId, epoch: Epoch, start: &Start<'_>) -> Grants {
+    let Start { prepare, spec, after_hotplug, by_owner, .. } = start;
+    let home = node.runtime.home(vm, epoch);
+    let storage = prepare.storage.as_path();
     let runner = RunnerGrant {
         vm_id: vm,
         node: node.id,
@@ -90,7 +87,7 @@ pub(super) fn initial(
         epoch_max: epoch.0,
         pause_ms: prepare.pause_ms,
         lease_page: home.lease_page(),
-        by_owner: by_owner.to_vec(),
+        by_owner: by_owner.clone(),
     };
     let mut grants = Grants { runner: Some(runner), keys_of: vec![vm], ..Grants::default() };
     grants.tpm = spec.options.hardware.tpm;

@@ -51,7 +51,8 @@ struct Silent {
 pub(super) async fn if_quiet(
     host: &VmHost,
     order: &Stamped,
-    (storage, pause_ms): (&Path, u32),
+    storage: &Path,
+    pause_ms: u32,
     storages: &[PathBuf],
     writable: Vec<PathBuf>,
 ) -> Result<bool, Failure> {

@@ -20,12 +20,12 @@ use crate::recovery::{hardware, moves, notice};
 
 /// A Prepare whose files were checked.
 pub(super) struct Start<'a> {
-    prepare: &'a Prepare,
-    spec: Spec,
-    after_hotplug: Devices,
+    pub prepare: &'a Prepare,
+    pub spec: Spec,
+    pub after_hotplug: Devices,
     limits: Limits,
     /// The storages on which the VMM can be fenced by ownership.
-    by_owner: Vec<PathBuf>,
+    pub by_owner: Vec<PathBuf>,
 }
 
 impl<'a> Start<'a> {
@@ -97,9 +97,10 @@ impl<'a> Start<'a> {
             disks.filter(|it| !it.read_only).map(|it| it.path.clone()).collect();
         writable.sort();
         writable.dedup();
-        let terms = (self.prepare.storage.as_path(), self.prepare.pause_ms);
+        let Prepare { storage, pause_ms, .. } = self.prepare;
         let has_shut_out = self.prepare.may_shut_out
-            && shut_out::if_quiet(host, order, terms, &self.by_owner, writable).await?;
+            && shut_out::if_quiet(host, order, storage, *pause_ms, &self.by_owner, writable)
+                .await?;
         self.prepare.has_shut_out.store(has_shut_out, Ordering::Relaxed);
         Ok(())
     }
@@ -126,9 +127,8 @@ impl<'a> Start<'a> {
         if !node.jail.is_on() {
             return node.launcher.spawn(&home);
         }
-        let devices = (&self.spec, &self.after_hotplug);
-        grants::initial(node, (vm, epoch), devices, self.prepare, &self.by_owner)
-            .save(&home.grants())?;
+
+        grants::initial(node, vm, epoch, self).save(&home.grants())?;
         let group = node.jail.create_group(&home, node.boot_id, &self.limits)?;
         node.launcher.spawn_jailed(&home, self.prepare.state_key.0.clone(), group).await
     }

@@ -28,8 +28,9 @@ pub(super) async fn lock(
             return Ok(held);
         }
         let disks = terms.disks.iter().map(PathBuf::from).collect();
-        let terms = (Path::new(&terms.storage), terms.pause_ms);
-        shut_out::if_quiet(host, &command.stamped, terms, &by_owner, disks).await?;
+        let storage = Path::new(&terms.storage);
+        shut_out::if_quiet(host, &command.stamped, storage, terms.pause_ms, &by_owner, disks)
+            .await?;
     }
     try_lock(host, command, command.lock_wait(), at_most).await
 }

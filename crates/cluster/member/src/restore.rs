@@ -22,7 +22,7 @@ pub fn restore_controller<'a, E: From<MemberError>>(
 ) -> Result<(), E> {
     let data_dir = absolute(data_dir)?;
     check_data_dir_free(&data_dir)?;
-    let owner = std::fs::metadata(&data_dir).ok().map(|it| (it.uid(), it.gid()));
+    let existing = std::fs::metadata(&data_dir).ok();
     let staged = StagedDir::new(&data_dir)?;
     for (name, bytes) in files {
         if !Path::new(name).components().all(|part| matches!(part, Component::Normal(_))) {
@@ -36,8 +36,8 @@ pub fn restore_controller<'a, E: From<MemberError>>(
     config.save(staged.path())?;
     open_member(staged.path())?;
     fill(staged.path())?;
-    if let Some(owner) = owner {
-        chown_all(staged.path(), owner)
+    if let Some(existing) = existing {
+        chown_all(staged.path(), existing.uid(), existing.gid())
             .map_err(|source| MemberError::io("set the owner of", &data_dir, source))?;
     }
     Ok(staged.publish()?)
@@ -56,10 +56,10 @@ fn issue_identity(dir: &Path, config: &MemberConfig) -> Result<(), MemberError> 
     write_atomic(&dir.join("cert.pem"), certificate.pem().as_bytes(), 0o644)
 }
 
-fn chown_all(path: &Path, (uid, gid): (u32, u32)) -> std::io::Result<()> {
+fn chown_all(path: &Path, uid: u32, gid: u32) -> std::io::Result<()> {
     if path.is_dir() {
         for entry in std::fs::read_dir(path)? {
-            chown_all(&entry?.path(), (uid, gid))?;
+            chown_all(&entry?.path(), uid, gid)?;
         }
     }
     chown(path, Some(uid), Some(gid))

@@ -76,7 +76,7 @@ impl Image {
                 let mut walk = Walk { job, companions, qemu: Qemu::new(job)? };
                 let (node, bytes) = walk.describe(self, format, 1)?;
                 let (step, image) = (format!("converting {}", self.name), format!("json:{node}"));
-                walk.qemu.convert(&step, (format, &image, bytes), &["-O", "raw"])?
+                walk.qemu.convert(&step, format, &image, bytes, &["-O", "raw"])?
             }
         };
         Source::raw(raw).map_err(|error| self.invalid(format!("is not a disk image: {error}")))

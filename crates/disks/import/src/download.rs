@@ -66,7 +66,7 @@ fn attempt(job: &Job, url: &Uri, reach: &Reach, to: &mut dyn Destination) -> Res
     for _ in 0..=REDIRECTS_MAX {
         let (response, rest) = request(&reach.agent(&url)?, &url, Partial::of(to, &url))?;
         if let Some(Range { start, end }) = rest {
-            let bytes = receive(job, response.into_body(), to, (start, end))?;
+            let bytes = receive(job, response.into_body(), to, start, end)?;
             if bytes != end {
                 let reason = format!("it has {bytes} bytes, but the server announced {end}");
                 return Err(Error::Download { reason, is_transient: bytes < end });
@@ -82,7 +82,7 @@ fn attempt(job: &Job, url: &Uri, reach: &Reach, to: &mut dyn Destination) -> Res
                 let is_delimited =
                     length.is_some() || response.headers().contains_key(TRANSFER_ENCODING);
                 to.restart(&version(&url, response.headers())).map_err(job.unwritable())?;
-                receive(job, response.into_body(), to, (0, length.unwrap_or(0)))?;
+                receive(job, response.into_body(), to, 0, length.unwrap_or(0))?;
                 return Ok(is_delimited);
             }
             _ => {
@@ -127,10 +127,11 @@ fn receive(
     job: &Job,
     body: Body,
     to: &dyn Destination,
-    (start, total_bytes): (u64, u64),
+    start: u64,
+    total_bytes: u64,
 ) -> Result<u64, Error> {
-    let from = job.meter(STEP, (start, total_bytes), body.into_reader());
-    let stored = job.store_in((to.file(), start), STEP, from, |offset| to.advance(offset));
+    let from = job.meter(STEP, start, total_bytes, body.into_reader());
+    let stored = job.store_in(to.file(), start, STEP, from, |offset| to.advance(offset));
     stored.map_err(|error| match error {
         Error::Io { source, .. } => transient(format!("it is incomplete ({source})")),
         other => other,

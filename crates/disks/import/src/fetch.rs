@@ -66,7 +66,7 @@ pub fn fetch(job: &Job, from: &Location, checksum: Option<&Checksum>) -> Result<
         Location::File(path) => Image::open(path)?,
         Location::Url(url) => {
             let mut to = Temporary::new(job.file()?);
-            fetch_into(job, (url, &Reach::Anywhere), checksum.is_some(), &mut to)?;
+            fetch_into(job, url, &Reach::Anywhere, checksum.is_some(), &mut to)?;
             Image::unnamed(to.file, from.file_name())
         }
     };
@@ -79,7 +79,8 @@ pub fn fetch(job: &Job, from: &Location, checksum: Option<&Checksum>) -> Result<
 /// partition table or file system.
 pub fn fetch_into(
     job: &Job,
-    (url, reach): (&Uri, &Reach),
+    url: &Uri,
+    reach: &Reach,
     has_checksum: bool,
     to: &mut dyn Destination,
 ) -> Result<(), Error> {

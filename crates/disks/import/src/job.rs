@@ -67,14 +67,15 @@ impl Job {
     /// Copies a stream into a sparse temporary file.
     pub(crate) fn store(&self, step: &str, from: impl Read) -> Result<File, Error> {
         let file = self.file()?;
-        self.store_in((&file, 0), step, from, |_| Ok(())).map(|_| file)
+        self.store_in(&file, 0, step, from, |_| Ok(())).map(|_| file)
     }
 
     /// Like `store`, but appends to `file`, which is `offset` bytes long. After each piece, calls `reached` with the
     /// offset up to which the file is written. Returns the file's final length.
     pub(crate) fn store_in(
         &self,
-        (file, mut offset): (&File, u64),
+        file: &File,
+        mut offset: u64,
         step: &str,
         mut from: impl Read,
         reached: impl Fn(u64) -> io::Result<()>,
@@ -102,7 +103,8 @@ impl Job {
     pub(crate) fn meter<'a>(
         &'a self,
         step: &'a str,
-        (bytes, total_bytes): (u64, u64),
+        bytes: u64,
+        total_bytes: u64,
         inner: impl Read + 'a,
     ) -> impl Read + 'a {
         Metered { job: self, step, bytes, total_bytes, inner }
@@ -116,7 +118,7 @@ impl Job {
     ) -> Result<impl Read + 'a, Error> {
         let bytes = length(file).map_err(Error::during(step))?;
         io::Seek::rewind(&mut file).map_err(Error::during(step))?;
-        Ok(self.meter(step, (0, bytes), file))
+        Ok(self.meter(step, 0, bytes, file))
     }
 }
 

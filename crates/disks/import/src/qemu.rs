@@ -69,7 +69,9 @@ impl<'a> Qemu<'a> {
     pub fn convert(
         mut self,
         step: &str,
-        (format, image, bytes): (Format, &str, u64),
+        format: Format,
+        image: &str,
+        bytes: u64,
         output: &[&str],
     ) -> Result<File, Error> {
         let file = self.job.file()?;

@@ -115,7 +115,7 @@ pub fn grow(
     };
     let lengthen = || lengthen().context("grow", path);
     writing_to(target.storage(), || match default_storage {
-        Some(storage) => grow_at_rest(storage, (path, &file), lengthen),
+        Some(storage) => grow_at_rest(storage, path, &file, lengthen),
         None => lengthen(),
     })
 }

@@ -138,7 +138,7 @@ impl Claim {
             let request = Request::TakeClaim { take, path: path.to_owned(), epoch, nonce, terms };
             (ask_jailer(path, &request)?, Holder::Jailer(JailersClaim))
         } else {
-            let held = HeldClaim::take(take, (path, Access::Plain), ours, terms)?;
+            let held = HeldClaim::take(take, path, Access::Plain, ours, terms)?;
             (held.state(), Holder::Here(Box::new(held)))
         };
         Ok(Self { path: path.to_owned(), state, terms, holder })

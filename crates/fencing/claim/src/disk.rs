@@ -123,12 +123,14 @@ impl DiskLock {
         key: Option<ReservationKey>,
     ) -> Result<Self, DiskLockError> {
         if !is_runner() {
-            let held = HeldLock::acquire((file, None), path, read_only, key)?;
+            let held = HeldLock::acquire(file, None, path, read_only, key)?;
             return Ok(Self(Holder::Here(held)));
         }
         let locked = ask::<Result<(u64, bool), DiskLockError>>(&Request::LockDisk, Some(file));
         let (number, is_reserved) = locked.map_err(io_error("locking", path))??;
-        JAILERS_LUNS.lock().extend(is_reserved.then_some(number));
+        if is_reserved {
+            JAILERS_LUNS.lock().push(number);
+        }
         Ok(Self(Holder::Jailer(number)))
     }
 

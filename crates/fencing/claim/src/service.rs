@@ -107,10 +107,13 @@ impl Serve for LockService {
         self.disks.follow(grants);
         let reply = match request {
             Request::TakeClaim { take, path, epoch, nonce, terms } => {
+                if path != runner.claim {
+                    return Err(refused(format_args!("the claim {}", path.display())));
+                }
                 let RunnerGrant { vm_id, node, boot_id, .. } = *runner;
                 let ours = ClaimRecord { vm_id, epoch, node, boot_id, nonce };
                 let terms = granted_terms(runner, terms);
-                Reply::Claim(self.take_claim((grants, runner), take, &path, ours, terms)?)
+                Reply::Claim(self.take_claim(grants, runner, take, ours, terms)?)
             }
             Request::ChangeClaim { change, terms } => {
                 Reply::Claim(self.change_claim(runner, change, granted_terms(runner, terms))?)
@@ -129,7 +132,7 @@ impl Serve for LockService {
             Request::HasLockedAsOwner => Reply::Is(self.disks.has_locked_as_owner()),
             Request::ServerLease { mount } => Reply::Lease(server_lease(mount)),
             Request::OpenDisk { path, read_only, flags } => {
-                let file = self.open_disk((grants, runner), &path, read_only, flags)?;
+                let file = self.open_disk(grants, runner, &path, read_only, flags)?;
                 return Ok((Reply::Done, vec![file.into()]));
             }
             Request::LockDisk => {
@@ -163,15 +166,12 @@ impl LockService {
 
     fn take_claim(
         &self,
-        (grants, runner): (&Grants, &RunnerGrant),
+        grants: &Grants,
+        runner: &RunnerGrant,
         take: Take,
-        path: &Path,
         ours: ClaimRecord,
         terms: Terms,
     ) -> io::Result<Result<State, ClaimError>> {
-        if path != runner.claim {
-            return Err(refused(format_args!("the claim {}", path.display())));
-        }
         check_epoch(runner, ours.epoch)?;
         let mut claim = self.claim.lock();
         if claim.is_some() {
@@ -182,7 +182,7 @@ impl LockService {
             None if self.scope(grants, runner)? == Scope::ClaimAndDisks => Access::CurrentOwner,
             None => Access::Plain,
         };
-        Ok(HeldClaim::take(take, (&runner.claim, access), ours, terms).map(|held| {
+        Ok(HeldClaim::take(take, &runner.claim, access, ours, terms).map(|held| {
             if let Some(owner) = held.owner() {
                 self.claim_owner.get_or_init(|| owner);
             }
@@ -206,7 +206,8 @@ impl LockService {
 
     fn open_disk(
         &self,
-        (grants, runner): (&Grants, &RunnerGrant),
+        grants: &Grants,
+        runner: &RunnerGrant,
         path: &Path,
         read_only: bool,
         flags: i32,

@@ -12,7 +12,8 @@ impl Repository {
     /// `progress` advances by the size of the files. The caller commits the result.
     pub fn copy(
         &self,
-        (source, backup): (&Self, &Manifest),
+        source: &Self,
+        backup: &Manifest,
         shared: Option<(&Manifest, &Manifest)>,
         bytes_per_s: u64,
         progress: &Progress,

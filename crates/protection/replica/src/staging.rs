@@ -52,7 +52,7 @@ impl Runs {
         }
     }
 
-    fn insert(&mut self, (range, at): Run) {
+    fn insert(&mut self, range: Range<u64>, at: Option<u64>) {
         self.remove(&range);
         self.0.insert(range.start, (range.end, at));
     }
@@ -74,10 +74,10 @@ impl Index {
             if bytes > end - at {
                 break;
             }
-            runs.insert((range, Some(at)));
+            runs.insert(range, Some(at));
             at += bytes;
         }
-        ranges(&chunk.zeros).for_each(|range| runs.insert((range, None)));
+        ranges(&chunk.zeros).for_each(|range| runs.insert(range, None));
         ranges(&chunk.dropped).for_each(|range| runs.remove(&range));
         self.log_bytes = end;
     }

@@ -209,10 +209,16 @@ impl Store {
     pub fn begin_tracking(&mut self, vms: &[v1::ReplicaVm], token: &str) -> Result<()> {
         for (vm, file) in files_of(vms) {
             let Some(slot) = file.slot else { continue };
-            let (disk, of) =
-                (self.disk(file.file.as_ref())?, (parse_vm(&vm.vm_id)?, slot as usize));
-            let (Directory { storage, id, .. }, path) = (&self.directory, Path::new(path_of(file)));
-            bellwether_tracking::begin_at_rest(storage, of, (path, &disk.file), id, token)
+            let disk = self.disk(file.file.as_ref())?;
+            let Directory { storage, id, .. } = &self.directory;
+            let path = Path::new(path_of(file));
+            let at_rest = bellwether_tracking::DiskAtRest {
+                vm: parse_vm(&vm.vm_id)?,
+                slot: slot as usize,
+                path,
+                file: &disk.file,
+            };
+            bellwether_tracking::begin_at_rest(storage, at_rest, id, token)
                 .context("begin to track", path)?;
         }
         Ok(())

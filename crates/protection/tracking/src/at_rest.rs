@@ -14,6 +14,15 @@ use crate::record::{Bits, Marks, Since, Version, load};
 use crate::tracker::REGION_BYTES;
 use crate::{BLOCK_BYTES, Bitmap, Doubt};
 
+/// An open disk of a VM that is not running.
+#[derive(Clone, Copy, Debug)]
+pub struct DiskAtRest<'a> {
+    pub vm: VmId,
+    pub slot: usize,
+    pub path: &'a Path,
+    pub file: &'a File,
+}
+
 /// The blocks of a disk that may have changed since the point that `token` identifies. `storage` is the default
 /// storage.
 ///
@@ -29,7 +38,7 @@ pub fn changes_at_rest(
         return Err(Doubt::Device);
     }
     let claim = claim_path(storage, vm);
-    let (_, bits) = load(&Files::new(&claim, slot), (path, file), last_epoch(&claim))?;
+    let (_, bits) = load(&Files::new(&claim, slot), path, file, last_epoch(&claim))?;
     let point = bits.points.iter().find(|point| point.token == token);
     let bytes = fs::true_len(file, metadata.len()).map_err(|_| Doubt::Unreadable)?;
     point.ok_or(Doubt::UnknownPoint)?.changes(disk_bytes(path, bytes))
@@ -39,11 +48,11 @@ pub fn changes_at_rest(
 /// are forgotten. The caller holds the disk's write lock, and has flushed the disk. A block device is left untracked.
 pub fn begin_at_rest(
     storage: &Path,
-    (vm, slot): (VmId, usize),
-    (path, file): (&Path, &File),
+    disk: DiskAtRest<'_>,
     consumer: &str,
     token: &str,
 ) -> io::Result<()> {
+    let DiskAtRest { vm, slot, path, file } = disk;
     let claim = claim_path(storage, vm);
     fs::create_dir_all(claim.parent().unwrap_or(storage), 0o777)?;
     let (files, version) = (Files::new(&claim, slot), Version::of(file)?);
@@ -68,10 +77,11 @@ fn last_epoch(claim: &Path) -> Option<u64> {
 /// caller holds the disk's write lock.
 pub fn grow_at_rest<T, E>(
     storage: &Path,
-    (path, file): (&Path, &File),
+    path: &Path,
+    file: &File,
     grow: impl FnOnce() -> Result<T, E>,
 ) -> Result<T, E> {
-    let trusted = |files| Some((load(&files, (path, file), None).ok()?.0, files));
+    let trusted = |files| Some((load(&files, path, file, None).ok()?.0, files));
     let before = Files::of_disk(&storage.join("claims"), path).find_map(trusted);
     let grown = grow()?;
     if let (Some((mut marks, files)), Ok(version)) = (before, Version::of(file)) {

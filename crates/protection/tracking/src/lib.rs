@@ -21,7 +21,9 @@ pub mod restoring;
 pub mod thin;
 mod tracker;
 
-pub use at_rest::{begin_at_rest, changes_at_rest, forget_at_rest, grow_at_rest, remove_files};
+pub use at_rest::{
+    DiskAtRest, begin_at_rest, changes_at_rest, forget_at_rest, grow_at_rest, remove_files,
+};
 pub use bitmap::Bitmap;
 pub use record::Doubt;
 pub use tracker::{Cut, Owner, SAVE_PERIOD, Tracker};

@@ -106,7 +106,8 @@ impl From<DiskVersion> for Version {
 /// epoch of the last runner, other than the caller, that held the VM's claim.
 pub fn load(
     files: &Files,
-    (path, file): (&Path, &File),
+    path: &Path,
+    file: &File,
     last_epoch: Option<u64>,
 ) -> Result<(Marks, Bits), Doubt> {
     let (marks, mut bits) = files.read()?;

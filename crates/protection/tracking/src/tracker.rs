@@ -246,7 +246,7 @@ impl Tracker {
         if let State::Unread = inner.state {
             let loaded = inner.owner.as_ref().ok_or(Doubt::NotTracked);
             let loaded = loaded
-                .and_then(|(owner, files)| load(files, (&self.path, disk), owner.previous_epoch));
+                .and_then(|(owner, files)| load(files, &self.path, disk, owner.previous_epoch));
             inner.state = loaded
                 .map_or_else(State::Off, |(marks, bits)| State::On(Tracking::new(marks, bits)));
         }

@@ -278,7 +278,8 @@ fn a_stopped_disk_reports_its_changes_even_after_growing() {
     rig.write(9..10, 1);
     rig.tracker.settle(&rig.file);
     let (storage, disk) = (rig.storage.path(), (rig.path.as_path(), &rig.file));
-    grow_at_rest(storage, disk, || rig.file.set_len(24 * MIB + BLOCK_BYTES)).unwrap();
+    grow_at_rest(storage, &rig.path, &rig.file, || rig.file.set_len(24 * MIB + BLOCK_BYTES))
+        .unwrap();
     assert_eq!(blocks(&changes_at_rest(storage, (vm(), 0), disk, &token).unwrap()), [9, 384]);
     assert_eq!(changes_at_rest(storage, (vm(), 0), disk, "other"), Err(Doubt::UnknownPoint));
 }

@@ -40,22 +40,35 @@ pub fn inherited_socket() -> io::Result<Option<UnixStream>> {
 /// Runs `work` on this thread with another uid and gid for file access. An NFS client sends these credentials with
 /// every later read and write of a file that `work` opens.
 pub fn with_fsuid<T>(uid: u32, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
-    struct Restore((u32, u32));
+    struct Restore(FsIds);
     impl Drop for Restore {
         fn drop(&mut self) {
             swap_fs_ids(self.0);
         }
     }
-    let _restore = Restore(swap_fs_ids((uid, uid)));
+    let wanted = FsIds { uid, gid: uid };
+    let _restore = Restore(swap_fs_ids(wanted));
     // setfsuid and setfsgid report no errors. To check the switch, call them with invalid IDs, which makes them return
     // the current ones.
-    if swap_fs_ids((u32::MAX, u32::MAX)) != (uid, uid) {
+    if swap_fs_ids(FsIds { uid: u32::MAX, gid: u32::MAX }) != wanted {
         return Err(io::Error::other(format!("cannot access files as uid {uid}: this needs root")));
     }
     work()
 }
 
-fn swap_fs_ids((uid, gid): (u32, u32)) -> (u32, u32) {
+/// The IDs with which a thread accesses files.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct FsIds {
+    uid: u32,
+    gid: u32,
+}
+
+fn swap_fs_ids(ids: FsIds) -> FsIds {
     // SAFETY: both calls take an integer, and affect only the calling thread.
-    unsafe { (libc::setfsuid(uid).cast_unsigned(), libc::setfsgid(gid).cast_unsigned()) }
+    unsafe {
+        FsIds {
+            uid: libc::setfsuid(ids.uid).cast_unsigned(),
+            gid: libc::setfsgid(ids.gid).cast_unsigned(),
+        }
+    }
 }

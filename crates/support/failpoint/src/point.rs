@@ -76,7 +76,7 @@ fn hit_listed(points: &[Point], name: &str, cancel: &Cancel) -> Result<(), Strin
         Some(Action::Kill) => kill_self(),
         Some(Action::Error(text)) => Err(text.clone()),
         Some(Action::Hold(dir)) => {
-            hold_here(dir, name, ("go", Until::Exists), cancel);
+            hold_here(dir, name, "go", Until::Exists, cancel);
             Ok(())
         }
     }
@@ -86,7 +86,7 @@ fn hit_listed(points: &[Point], name: &str, cancel: &Cancel) -> Result<(), Strin
 /// fail when it is released.
 fn hit_in_directory(dir: &Path, name: &str, cancel: &Cancel) -> Result<(), String> {
     if fs::stat(file(dir, name, "hold")).is_ok() {
-        hold_here(dir, name, ("hold", Until::Gone), cancel);
+        hold_here(dir, name, "hold", Until::Gone, cancel);
     }
     // Only one process can remove the file, so only the first to arrive is killed.
     if fs::remove_file(file(dir, name, "kill")).is_ok() {
@@ -120,12 +120,11 @@ impl Drop for CancelOnDrop {
     }
 }
 
-/// Blocks the process at a failpoint until the test releases it. `end` gives the suffix of the file to watch, and
+/// Blocks the process at a failpoint until the test releases it. `suffix` names the file to watch, and `until` says
 /// whether to wait for that file to appear or to disappear.
-fn hold_here(dir: &Path, name: &str, end: (&str, Until), cancel: &Cancel) {
-    let (kind, until) = end;
+fn hold_here(dir: &Path, name: &str, suffix: &str, until: Until, cancel: &Cancel) {
     let waited = announce(dir, name)
-        .and_then(|()| wait_for_file(dir, &format!("{name}.{kind}"), until, None, cancel));
+        .and_then(|()| wait_for_file(dir, &format!("{name}.{suffix}"), until, None, cancel));
     match waited {
         Ok(Waited::Done | Waited::Cancelled | Waited::TimedOut) => {}
         Ok(Waited::DirectoryGone) => kill_self(),

@@ -54,7 +54,7 @@ impl Export {
         let mut qemu = Qemu::new(job)?;
         let path = qemu.share(raw, &disk.name)?;
         let options = ["-O", "vmdk", "-o", "subformat=streamOptimized,adapter_type=lsilogic"];
-        let file = qemu.convert(&step, (Format::Raw, &path, virtual_bytes), &options)?;
+        let file = qemu.convert(&step, Format::Raw, &path, virtual_bytes, &options)?;
         let file_bytes = length(&file).map_err(Error::during(&step))?;
         let name = format!("{}-disk{}.vmdk", self.machine.name, self.disks.len() + 1);
         self.disks.push(Disk { vmdk: Image::unnamed(file, name), file_bytes, virtual_bytes });

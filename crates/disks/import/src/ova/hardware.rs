@@ -154,7 +154,7 @@ mod tests {
     use super::*;
 
     /// The devices for a guest with one disk on this controller and one NIC.
-    fn needed(os: &str, (kind, controller): (u64, &str), nic: &str, more: &str) -> Devices {
+    fn needed(os: &str, kind: u64, controller: &str, nic: &str, more: &str) -> Devices {
         let xml = format!(
             "<VirtualSystem><OperatingSystemSection osType='{os}'/><VirtualHardwareSection>
              <Item><InstanceID>3</InstanceID><ResourceType>{kind}</ResourceType>
@@ -170,14 +170,14 @@ mod tests {
 
     #[test]
     fn only_a_guest_that_has_virtio_drivers_gets_virtio() {
-        assert_eq!(needed("ubuntu64Guest", (6, "lsilogic"), "VmxNet3", ""), Devices::default());
+        assert_eq!(needed("ubuntu64Guest", 6, "lsilogic", "VmxNet3", ""), Devices::default());
         assert_eq!(
-            needed("freebsd64Guest", (20, "VirtioSCSI"), "virtio-net", ""),
+            needed("freebsd64Guest", 20, "VirtioSCSI", "virtio-net", ""),
             Devices::default()
         );
-        let on_ahci = needed("debian12Guest", (20, "AHCI"), "E1000", "");
+        let on_ahci = needed("debian12Guest", 20, "AHCI", "E1000", "");
         assert_eq!((on_ahci.disk_bus, on_ahci.nic_model), (DiskBus::Sata, NicModel::Virtio));
-        let unknown = needed("darwin64Guest", (6, "lsilogic"), "E1000", "");
+        let unknown = needed("darwin64Guest", 6, "lsilogic", "E1000", "");
         assert_eq!((unknown.disk_bus, unknown.nic_model), (DiskBus::Sata, NicModel::E1000));
         assert!(unknown.hardware.is_pc() && !unknown.hardware.hyperv);
     }
@@ -185,9 +185,9 @@ mod tests {
     #[test]
     fn linux_with_a_host_only_initramfs_gets_sata_unless_it_had_virtio() {
         for os in ["rhel9_64Guest", "rockylinux_64Guest", "sles15_64Guest", "Oracle_64"] {
-            let on_scsi = needed(os, (6, "VirtualSCSI"), "VmxNet3", "");
+            let on_scsi = needed(os, 6, "VirtualSCSI", "VmxNet3", "");
             assert_eq!((on_scsi.disk_bus, on_scsi.nic_model), (DiskBus::Sata, NicModel::Virtio));
-            assert_eq!(needed(os, (20, "VirtioSCSI"), "E1000", ""), Devices::default());
+            assert_eq!(needed(os, 20, "VirtioSCSI", "E1000", ""), Devices::default());
         }
     }
 
@@ -204,7 +204,7 @@ mod tests {
             boot_order: Vec::new(),
         };
         assert_eq!(
-            needed("windows11_64Guest", (6, "lsilogicsas"), "E1000e", more).hardware,
+            needed("windows11_64Guest", 6, "lsilogicsas", "E1000e", more).hardware,
             expected
         );
     }

@@ -29,15 +29,19 @@ pub(crate) enum Access {
     Owner(u32),
 }
 
-/// A locked claim file and, with fencing by ownership, the uid under which it was opened.
-pub(super) type Locked = (File, Option<u32>);
+/// An open claim file.
+pub(super) struct ClaimFile {
+    pub file: File,
+    /// With fencing by ownership, the uid under which the file was opened.
+    pub owner: Option<u32>,
+}
 
 /// Opens and locks the file at `path`, creating it if necessary.
 pub(super) fn lock_file(
     path: &Path,
     access: Access,
     ours: &ClaimRecord,
-) -> Result<Locked, ClaimError> {
+) -> Result<ClaimFile, ClaimError> {
     for _ in 0..VANISHED_MAX {
         match lock_existing(path, access)? {
             Some(locked) => return Ok(locked),
@@ -48,9 +52,9 @@ pub(super) fn lock_file(
 }
 
 /// Opens and locks the file at `path`. Returns `None` if it does not exist.
-pub(super) fn lock_existing(path: &Path, access: Access) -> Result<Option<Locked>, ClaimError> {
+pub(super) fn lock_existing(path: &Path, access: Access) -> Result<Option<ClaimFile>, ClaimError> {
     for _ in 0..VANISHED_MAX {
-        let (file, owner) = match open(path, access) {
+        let ClaimFile { file, owner } = match open(path, access) {
             Ok(opened) => opened,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(io_error("opening", path)(error)),
@@ -74,7 +78,7 @@ pub(super) fn lock_existing(path: &Path, access: Access) -> Result<Option<Locked
         // only if that contender opens the same file and locks the same byte.
         let is_shut_out = ownership::is_shut_out(&file, owner).map_err(io_error("stat", path))?;
         if !is_shut_out && still_named(path, &file).map_err(io_error("stat", path))? {
-            return Ok(Some((file, owner)));
+            return Ok(Some(ClaimFile { file, owner }));
         }
     }
     Err(vanishing(path))
@@ -82,18 +86,16 @@ pub(super) fn lock_existing(path: &Path, access: Access) -> Result<Option<Locked
 
 /// Opens a claim file as the user that `access` selects. If the file has no owner from [`OWNERS`] yet, it is opened
 /// with this process's own uid.
-fn open(path: &Path, access: Access) -> io::Result<Locked> {
+fn open(path: &Path, access: Access) -> io::Result<ClaimFile> {
     if access != Access::Plain {
         let handle = ownership::handle(path)?;
         let owner = ownership::owner_of(&handle)?;
         if OWNERS.contains(&owner) {
-            return Ok((
-                ownership::open_as(Some(owner), &handle, Open::read_write())?,
-                Some(owner),
-            ));
+            let file = ownership::open_as(Some(owner), &handle, Open::read_write())?;
+            return Ok(ClaimFile { file, owner: Some(owner) });
         }
     }
-    Ok((bellwether_broker::fs::open(path, Open::read_write())?, None))
+    Ok(ClaimFile { file: bellwether_broker::fs::open(path, Open::read_write())?, owner: None })
 }
 
 pub(super) fn shut_out(path: &Path) -> ClaimError {

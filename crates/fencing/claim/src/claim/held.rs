@@ -13,7 +13,7 @@ use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 
 use super::error::{ClaimError, io_error};
-use super::file::{self, Access, Locked, read_current, still_named, sync_directory};
+use super::file::{self, Access, ClaimFile, read_current, still_named, sync_directory};
 use super::{Purpose, Terms};
 use crate::eviction::{is_evicted, is_on_cephfs};
 use crate::mount::NFS_MAGIC;
@@ -69,7 +69,8 @@ impl HeldClaim {
     /// Tries once to take the claim, without waiting. On success the record is durable.
     pub fn take(
         take: Take,
-        (path, access): (&Path, Access),
+        path: &Path,
+        access: Access,
         ours: ClaimRecord,
         terms: Terms,
     ) -> Result<Self, ClaimError> {
@@ -95,7 +96,8 @@ impl HeldClaim {
         Ok(claim)
     }
 
-    fn read(path: &Path, (file, owner): Locked) -> Result<Self, ClaimError> {
+    fn read(path: &Path, locked: ClaimFile) -> Result<Self, ClaimError> {
+        let ClaimFile { file, owner } = locked;
         let (slot, slot_index) = read_current(path, &file)?;
         let fencing = match owner {
             Some(_) => FencingMethod::Ownership,

@@ -19,7 +19,8 @@ pub(crate) struct HeldLock {
 impl HeldLock {
     /// Locks an open disk. With fencing by [`ownership`], `owner` is the uid under which the file was opened.
     pub fn acquire(
-        (file, owner): (&File, Option<u32>),
+        file: &File,
+        owner: Option<u32>,
         path: &Path,
         read_only: bool,
         key: Option<ReservationKey>,
@@ -37,7 +38,10 @@ impl HeldLock {
         }
         let is_device = lock.file.metadata().map_err(io_error("stat"))?;
         let is_device = is_device.file_type().is_block_device();
-        if let Some(key) = key.filter(|_| is_device && !read_only) {
+        if let Some(key) = key
+            && is_device
+            && !read_only
+        {
             lock.reserve(key)?;
         }
         Ok(lock)

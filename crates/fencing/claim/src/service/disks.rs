@@ -135,7 +135,7 @@ impl Disks {
         if self.locks.lock().len() >= LOCKS_MAX {
             return Err(refused(format_args!("more than {LOCKS_MAX} disk locks")));
         }
-        Ok(HeldLock::acquire((disk, owner), &path, read_only, key).map(|held| {
+        Ok(HeldLock::acquire(disk, owner, &path, read_only, key).map(|held| {
             if let Some(owner) = owner {
                 self.has_locked_as_owner.store(true, Ordering::SeqCst);
                 if let Some(vm) = shown_vm {

@@ -161,10 +161,13 @@ impl Viewer {
                 let mut tiles = Reader(&tiles[..result.bytes_written]);
                 for top in (0..height).step_by(64) {
                     for left in (0..width).step_by(64) {
-                        let size = ((width - left).min(64), (height - top).min(64));
-                        let pixels = self.read_tile(&mut tiles, size).expect("a tile is cut off");
-                        assert_eq!(pixels.len(), size.0 * size.1);
-                        self.draw(x + left, y + top, size.0, &pixels);
+                        let tile_width = (width - left).min(64);
+                        let tile_height = (height - top).min(64);
+                        let pixels = self
+                            .read_tile(&mut tiles, tile_width, tile_height)
+                            .expect("a tile is cut off");
+                        assert_eq!(pixels.len(), tile_width * tile_height);
+                        self.draw(x + left, y + top, tile_width, &pixels);
                     }
                 }
                 assert!(tiles.0.is_empty());
@@ -179,11 +182,7 @@ impl Viewer {
         Some(())
     }
 
-    fn read_tile(
-        &self,
-        tiles: &mut Reader<'_>,
-        (width, height): (usize, usize),
-    ) -> Option<Vec<u32>> {
+    fn read_tile(&self, tiles: &mut Reader<'_>, width: usize, height: usize) -> Option<Vec<u32>> {
         let mut pixels = Vec::new();
         match tiles.number(1)? {
             0 => return (0..width * height).map(|_| self.read_compact(tiles)).collect(),

@@ -60,7 +60,7 @@ impl Locked {
     pub(super) fn or_plain(self) -> Result<Arc<dyn Store>> {
         let list = async |it: Client, key: String| it.list(&key, "").await;
         let key = self.s3.path(CONFIGS[0]).to_string();
-        let has_versions = self.s3.on_versions(("list", CONFIGS[0]), is_declined, key, list)?;
+        let has_versions = self.s3.on_versions("list", CONFIGS[0], is_declined, key, list)?;
         // Only a bucket with versioning gives its objects version IDs.
         if has_versions
             .is_some_and(|page| page.versions.iter().any(|it| !["", "null"].contains(&&*it.id)))
@@ -109,7 +109,7 @@ impl Locked {
             let _must_fail = it.retain(&version, until).await;
             it.delete(&version).await
         };
-        self.s3.on_versions(("check", &name), is_declined, (locked.clone(), until), attack)?;
+        self.s3.on_versions("check", &name, is_declined, (locked.clone(), until), attack)?;
         let holds = self.holds(locked, extended)? && self.read(locked, None)?.is_some();
         holds.then_some(()).ok_or_else(ignored)
     }
@@ -120,7 +120,7 @@ impl Locked {
             it.put_locked(&key, data, until).await
         };
         let argument = (self.s3.path(name).to_string(), data);
-        self.s3.on_versions(("write", name), |_| false, argument, put).map(drop)
+        self.s3.on_versions("write", name, |_| false, argument, put).map(drop)
     }
 
     /// Locks a pack at least until this time.
@@ -144,8 +144,7 @@ impl Locked {
 
     pub(crate) fn retain(&self, version: &Version, until: Timestamp) -> Result<()> {
         let retain = |it: Client, version: Version| async move { it.retain(&version, until).await };
-        match self.s3.on_versions(("lock", self.name(version)), |_| false, version.clone(), retain)
-        {
+        match self.s3.on_versions("lock", self.name(version), |_| false, version.clone(), retain) {
             // A lock that is longer already cannot be shortened.
             Err(error)
                 if error.kind() != ErrorKind::Unreachable && self.holds(version, until)? =>
@@ -162,8 +161,10 @@ impl Locked {
 
     fn retention(&self, version: &Version) -> Result<Option<Retention>> {
         let read = async |it: Client, version: Version| it.retention(&version).await;
-        let subject = ("read the lock of", self.name(version));
-        self.s3.on_versions(subject, is_absent, version.clone(), read).map(Option::flatten)
+
+        self.s3
+            .on_versions("read the lock of", self.name(version), is_absent, version.clone(), read)
+            .map(Option::flatten)
     }
 
     /// The versions of an object, the oldest first.
@@ -187,7 +188,8 @@ impl Locked {
         let mut next = Some(String::new());
         while let Some(after) = next.take()
             && let Some(page) = self.s3.on_versions(
-                ("list", name),
+                "list",
+                name,
                 |_| false,
                 (prefix.clone(), after.clone()),
                 list,
@@ -239,13 +241,13 @@ impl Locked {
             return Ok(Some(Bytes::new()));
         }
         let get = async |it: Client, (version, range): (Version, _)| it.get(&version, range).await;
-        self.s3.on_versions(("read", self.name(version)), is_absent, (version.clone(), range), get)
+        self.s3.on_versions("read", self.name(version), is_absent, (version.clone(), range), get)
     }
 
     pub(crate) fn remove(&self, version: &Version) -> Result<()> {
         let delete = async |it: Client, version: Version| it.delete(&version).await;
         self.s3
-            .on_versions(("delete", self.name(version)), is_absent, version.clone(), delete)
+            .on_versions("delete", self.name(version), is_absent, version.clone(), delete)
             .map(drop)
     }
 }

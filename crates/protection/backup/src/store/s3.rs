@@ -173,14 +173,16 @@ impl S3 {
             return Ok(());
         }
         let remove = async |it: Arc<Versions>, key: Path| it.remove_old(key.as_ref()).await;
-        let subject = ("delete the old versions of", name);
-        self.on_versions(subject, is_declined, self.path(name), remove).map(drop)
+
+        self.on_versions("delete the old versions of", name, is_declined, self.path(name), remove)
+            .map(drop)
     }
 
     /// Like [`Self::call`], for a request of [`Versions`]. Returns `None` for an error that `is_expected` accepts.
     pub fn on_versions<A: Clone, T, F>(
         &self,
-        (operation, name): (&str, &str),
+        operation: &str,
+        name: &str,
         is_expected: fn(&object_store::Error) -> bool,
         argument: A,
         request: impl Fn(Arc<Versions>, A) -> F,

@@ -66,17 +66,17 @@ pub fn may_be_cephfs(file: impl AsFd) -> bool {
 
 /// Opens a file without an NFS delegation, and without the page cache of ceph-fuse.
 pub fn open(path: impl AsRef<Path>, how: Open) -> io::Result<File> {
-    descriptor(on_path(path, OnPath::Open(how))?).map(File::from)
+    descriptor_from(path, OnPath::Open(how)).map(File::from)
 }
 
 /// Creates an empty file without a name, whose space is freed when it is closed. A jailed data mover may do this in any
 /// directory in which it may write a file.
 pub fn temporary(directory: impl AsRef<Path>) -> io::Result<File> {
-    descriptor(on_path(directory, OnPath::Temporary)?).map(File::from)
+    descriptor_from(directory, OnPath::Temporary).map(File::from)
 }
 
 pub fn connect(path: impl AsRef<Path>) -> io::Result<UnixStream> {
-    descriptor(on_path(path, OnPath::Connect)?).map(UnixStream::from)
+    descriptor_from(path, OnPath::Connect).map(UnixStream::from)
 }
 
 pub fn read(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
@@ -314,7 +314,8 @@ fn stat_with(path: impl AsRef<Path>, operation: OnPath) -> io::Result<Stat> {
     }
 }
 
-fn descriptor((_, mut fds): (Outcome, Vec<OwnedFd>)) -> io::Result<OwnedFd> {
+fn descriptor_from(path: impl AsRef<Path>, operation: OnPath) -> io::Result<OwnedFd> {
+    let (_, mut fds) = on_path(path, operation)?;
     // The kernel drops a passed descriptor if the receiver is at its descriptor limit.
     fds.pop().ok_or_else(|| rustix::io::Errno::MFILE.into())
 }
