@@ -222,7 +222,8 @@ async fn check_sources(own: &OwnFiles, paths: Vec<String>, storage: &str) -> Res
     let checked = tokio::task::spawn_blocking(move || {
         paths.iter().try_for_each(|path| own.check("file", path.as_ref(), storage.as_ref()))
     });
-    checked.await.map_err(io::Error::from)?.map_err(Status::failed_precondition)
+    let checked = checked.await.map_err(io::Error::from)?;
+    checked.map_err(|error| Status::failed_precondition(error.to_string()))
 }
 
 /// The storages that a job reads or writes, each once.

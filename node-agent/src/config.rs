@@ -133,7 +133,7 @@ pub enum ConfigError {
     #[error("`{}`: `{setting}` is {value}; {expected}", path.display())]
     Value { path: PathBuf, setting: &'static str, value: String, expected: &'static str },
     #[error("`{}`: {problem}", path.display())]
-    Command { path: PathBuf, problem: String },
+    Command { path: PathBuf, problem: host_commands::InvalidCommand },
     #[error(
         "cannot find `{VMM_NAME}` next to `{}` or in PATH; install it or set `vmm` in agent.toml",
         beside.display()

@@ -139,7 +139,9 @@ impl FilesService {
             }
             work(target, report).map(Ok)
         };
-        self.on_file(file, checked).await?.map_err(Status::failed_precondition)
+        self.on_file(file, checked)
+            .await?
+            .map_err(|error| Status::failed_precondition(error.to_string()))
     }
 
     /// Like [`Self::on_file`], but with a timeout. It is for calls that report no progress to their caller.

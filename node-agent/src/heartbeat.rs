@@ -34,7 +34,7 @@ use tokio::task::JoinHandle;
 use tokio::time::MissedTickBehavior;
 
 use crate::clock;
-use crate::lookups::{Found, Lookups};
+use crate::lookups::Lookups;
 use crate::node::Node;
 use crate::owner::{Command, Details};
 use crate::registry::Registry;
@@ -313,16 +313,15 @@ async fn hand_over(
 
 /// Reads the heartbeats of other nodes.
 struct Peers {
-    listings: Lookups<Vec<NodeId>>,
-    heartbeats: Lookups<Option<Heartbeat>>,
+    listings: Lookups<Vec<NodeId>, io::Error>,
+    heartbeats: Lookups<Option<Heartbeat>, io::Error>,
     /// The nodes that had a heartbeat when the directory was last listed.
     listed: Vec<NodeId>,
 }
 
 impl Peers {
     fn new() -> Self {
-        let heartbeats = Lookups::new(|path| read(path).map_err(|error| error.to_string()));
-        Self { listings: Lookups::new(list), heartbeats, listed: Vec::new() }
+        Self { listings: Lookups::new(list), heartbeats: Lookups::new(read), listed: Vec::new() }
     }
 
     async fn look(
@@ -358,8 +357,8 @@ impl Peers {
     }
 }
 
-fn list(dir: &Path) -> Found<Vec<NodeId>> {
-    let entries = std::fs::read_dir(dir).map_err(|error| error.to_string())?;
+fn list(dir: &Path) -> io::Result<Vec<NodeId>> {
+    let entries = std::fs::read_dir(dir)?;
     let numbers =
         entries.take(NODES_MAX).filter_map(|it| it.ok()?.file_name().to_str()?.parse().ok());
     Ok(numbers.map(NodeId).collect())

@@ -24,7 +24,7 @@ use tokio::process::Command;
 use tokio::sync::Mutex;
 use tonic::{Request, Response, Status};
 
-pub use self::config::{CommandConfig, check};
+pub use self::config::{CommandConfig, InvalidCommand, check};
 use self::records::{Job, Record, Records};
 use crate::config::AgentConfig;
 use crate::node::Node;

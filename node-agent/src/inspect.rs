@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::io::{Seek, SeekFrom};
 use std::os::unix::fs::{FileExt, FileTypeExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use bellwether_claim::DiskLock;
 use bellwether_image::{Qcow2, is_cd};
@@ -39,16 +39,19 @@ pub fn problems(
         // files.
         return problems;
     }
-    let of_storage = storage::require_dirs(storage_root, cluster).map_err(|it| it.to_string());
-    let of_disks =
-        spec.disks.iter().map(|it| (Some(it.path.as_path()), disk_problem(spec, it, keys)));
-    let checks = [
-        (None, of_storage),
-        (spec.kernel.as_deref(), kernel_problem(spec)),
-        (spec.initrd.as_deref(), initrd_problem(spec)),
-    ];
-    for (path, checked) in checks.into_iter().chain(of_disks) {
-        problems.extend(checked.err().map(|text| file_problem(path, text)));
+    if let Err(error) = storage::require_dirs(storage_root, cluster) {
+        problems.push(file_problem(None, error.to_string()));
+    }
+    if let Err(text) = kernel_problem(spec) {
+        problems.push(file_problem(spec.kernel.as_deref(), text));
+    }
+    if let Err(text) = initrd_problem(spec) {
+        problems.push(file_problem(spec.initrd.as_deref(), text));
+    }
+    for disk in &spec.disks {
+        if let Err(text) = disk_problem(spec, disk, keys) {
+            problems.push(file_problem(Some(&disk.path), text));
+        }
     }
     for text in spec.nics.iter().filter_map(|nic| bridge_problem(spec, nic)) {
         problems.push(v1::InspectProblem { text, path: String::new(), is_about_nic: true });
@@ -75,22 +78,31 @@ pub fn file_problem(path: Option<&Path>, text: String) -> v1::InspectProblem {
     v1::InspectProblem { text, path, is_about_nic: false }
 }
 
+/// Why this host can start no VMM.
+#[derive(Debug, thiserror::Error)]
+pub enum HostProblem {
+    #[error("cannot run the VMM `{}`: {source}; install the package again", path.display())]
+    Vmm { path: PathBuf, source: rustix::io::Errno },
+    #[error("cannot open /dev/kvm: {0}; enable virtualisation, and load the KVM module")]
+    Kvm(std::io::Error),
+}
+
 /// Whether this host can start any VMM.
-pub fn host_problem(vmm: &Path) -> Result<(), String> {
+pub fn host_problem(vmm: &Path) -> Result<(), HostProblem> {
     // A bare name is looked up in PATH when a VMM starts.
-    if vmm.is_absolute() {
-        rustix::fs::access(vmm, rustix::fs::Access::EXEC_OK).map_err(|error| {
-            format!("cannot run the VMM `{}`: {error}; install the package again", vmm.display())
-        })?;
+    if vmm.is_absolute()
+        && let Err(source) = rustix::fs::access(vmm, rustix::fs::Access::EXEC_OK)
+    {
+        return Err(HostProblem::Vmm { path: vmm.to_owned(), source });
     }
-    File::options().read(true).write(true).open("/dev/kvm").map(drop).map_err(|error| {
-        format!("cannot open /dev/kvm: {error}; enable virtualisation, and load the KVM module")
-    })
+    File::options().read(true).write(true).open("/dev/kvm").map_err(HostProblem::Kvm)?;
+    Ok(())
 }
 
 fn kernel_problem(spec: &Spec) -> Result<(), String> {
     let Some(kernel) = &spec.kernel else { return firmware_problem(spec) };
-    let (name, path) = (&spec.name, kernel.display());
+    let name = &spec.name;
+    let path = kernel.display();
     let problem = |what: String| format!("VM {name}: kernel `{path}`: {what}");
     let file = open_file(kernel).map_err(problem)?;
     let mut magic = [0; 4];
@@ -128,7 +140,8 @@ fn initrd_problem(spec: &Spec) -> Result<(), String> {
 
 fn fits_into_memory(file: &File, spec: &Spec) -> Result<(), String> {
     let bytes = file.metadata().map_err(|error| error.to_string())?.len();
-    let (mib, memory_mib) = (bytes >> 20, spec.memory_mib);
+    let mib = bytes >> 20;
+    let memory_mib = spec.memory_mib;
     if bytes > memory_mib << 20 {
         Err(format!("is {mib} MiB and does not fit into {memory_mib} MiB of memory"))
     } else {
@@ -170,7 +183,8 @@ fn bridge_problem(spec: &Spec, nic: &NicSpec) -> Option<String> {
 }
 
 fn disk_problem(spec: &Spec, disk: &DiskSpec, keys: &Keys) -> Result<(), String> {
-    let (name, path) = (&spec.name, disk.path.display());
+    let name = &spec.name;
+    let path = disk.path.display();
     let problem = |what: String| format!("VM {name}: disk `{path}`: {what}");
     let is_device = std::fs::metadata(&disk.path).is_ok_and(|it| it.file_type().is_block_device());
     let file = if is_device { open_device(disk) } else { open_file(&disk.path) };

@@ -39,7 +39,7 @@ impl Jail {
             return Self::Off("agent.toml has `jail = false`".into());
         }
         if let Err(reason) = bellwether_jail::check_host() {
-            return Self::Off(reason);
+            return Self::Off(reason.to_string());
         }
         if !capabilities.iter().any(|name| name == capability::JAIL) {
             return Self::Off("the installed VMM does not support it".into());
@@ -84,7 +84,10 @@ impl Jail {
 
     /// The cgroup of the VMM in `home`; None unless it is jailed and this node has cgroups.
     pub fn group(&self, home: &Home, boot: BootId) -> Option<Group> {
-        let groups = self.groups().filter(|_| home.is_jailed())?;
+        let groups = self.groups()?;
+        if !home.is_jailed() {
+            return None;
+        }
         Some(groups.open(&group_name(home, boot)))
     }
 

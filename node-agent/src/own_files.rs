@@ -36,6 +36,21 @@ pub struct OwnFiles {
     pub runtime_dir: PathBuf,
 }
 
+/// A path leads to one of the cluster's own files.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "{role} `{}`: is one of the cluster's own files (`{}` holds {what}), which no VM may use; \
+     choose a file outside it that is not a link into it",
+    path.display(),
+    place.display()
+)]
+pub struct IsOwnFile {
+    role: &'static str,
+    path: PathBuf,
+    place: PathBuf,
+    what: &'static str,
+}
+
 /// A directory or file of the cluster, and what it holds.
 type Place = (PathBuf, &'static str);
 
@@ -43,33 +58,38 @@ impl OwnFiles {
     /// Returns an error message for each path in `spec` that leads to one of the cluster's own files, which no VM may
     /// use. This may block on the storage.
     pub fn problems(&self, spec: &Spec, storage: &Path) -> Vec<v1::InspectProblem> {
-        let firmware = BIOS_PATHS.iter().map(Path::new).filter(|_| spec.kernel.is_none());
-        let files = (spec.kernel.iter().map(|path| ("kernel", path.as_path())))
-            .chain(firmware.map(|path| ("firmware", path)))
-            .chain(spec.initrd.iter().map(|path| ("initrd", path.as_path())))
-            .chain(spec.disks.iter().map(|disk| ("disk", disk.path.as_path())));
-        let problems = files.filter_map(|(role, path)| {
-            let problem = self.check(role, path, storage).err()?;
-            Some(file_problem(Some(path), format!("VM {}: {problem}", spec.name)))
-        });
-        problems.collect()
+        let mut problems = Vec::new();
+        let mut check = |role, path: &Path| {
+            if let Err(problem) = self.check(role, path, storage) {
+                problems.push(file_problem(Some(path), format!("VM {}: {problem}", spec.name)));
+            }
+        };
+        if let Some(kernel) = &spec.kernel {
+            check("kernel", kernel);
+        } else {
+            for path in BIOS_PATHS {
+                check("firmware", Path::new(path));
+            }
+        }
+        if let Some(initrd) = &spec.initrd {
+            check("initrd", initrd);
+        }
+        for disk in &spec.disks {
+            check("disk", &disk.path);
+        }
+        problems
     }
 
     /// Fails if `path`, which the VM would use as `role`, is one of the cluster's own files. This may block on the
     /// storage.
-    pub fn check(&self, role: &str, path: &Path, storage: &Path) -> Result<(), String> {
+    pub fn check(&self, role: &'static str, path: &Path, storage: &Path) -> Result<(), IsOwnFile> {
         let Some((place, what)) = self.find(path, storage) else { return Ok(()) };
-        Err(format!(
-            "{role} `{}`: is one of the cluster's own files (`{}` holds {what}), which no VM may use; \
-             choose a file outside it that is not a link into it",
-            path.display(),
-            place.display()
-        ))
+        Err(IsOwnFile { role, path: path.to_owned(), place, what })
     }
 
     /// Fails if the source of a copy or download is one of the cluster's own files. A checkpoint's disks are allowed,
     /// because a running VM is cloned from them. This may block on the storage.
-    pub fn check_source(&self, path: &Path, storage: &Path) -> Result<(), String> {
+    pub fn check_source(&self, path: &Path, storage: &Path) -> Result<(), IsOwnFile> {
         if is_checkpoint_disk(path, storage) { Ok(()) } else { self.check("file", path, storage) }
     }
 
@@ -83,15 +103,16 @@ impl OwnFiles {
         let root = fs::canonicalize(storage).unwrap_or_default();
         let ancestors: Vec<_> = real.ancestors().take_while(|it| *it != root).collect();
         let identities: Vec<_> = ancestors.iter().flat_map(fs::metadata).collect();
-        let is_below = |(place, _): &&Place| {
-            let Ok(place) = fs::metadata(place) else { return false };
+        for (place, what) in &places {
+            let Ok(metadata) = fs::metadata(place) else { continue };
             let is_on_it = file.file_type().is_block_device()
-                && is_stored_on(&in_sysfs(place.dev()), &in_sysfs(file.rdev()));
-            is_on_it || identities.iter().any(|it| is_same(it, &place))
-        };
-        let found = places.iter().find(is_below).cloned().or_else(|| keys_among(&ancestors));
-        if found.is_some() {
-            return found;
+                && is_stored_on(&in_sysfs(metadata.dev()), &in_sysfs(file.rdev()));
+            if is_on_it || identities.iter().any(|it| is_same(it, &metadata)) {
+                return Some((place.clone(), what));
+            }
+        }
+        if let Some(keys) = keys_among(&ancestors) {
+            return Some(keys);
         }
         if !file.is_file() || file.nlink() < 2 {
             return None;
@@ -127,15 +148,21 @@ impl OwnFiles {
 fn is_checkpoint_disk(path: &Path, storage: &Path) -> bool {
     let states = storage::state_dir(storage);
     let Ok(below) = path.strip_prefix(&states) else { return false };
-    let names = below.to_str().and_then(|below| below.split_once('/'));
-    let is_named = names.is_some_and(|(directory, file)| {
-        (directory.contains(".checkpoint.") || bellwether_types::thin::is_thin(path))
-            && file.starts_with("disk-")
-            && (file.ends_with(".raw") || is_encrypted(file))
-    });
+    let Some((directory, file)) = below.to_str().and_then(|it| it.split_once('/')) else {
+        return false;
+    };
+    let is_named = (directory.contains(".checkpoint.") || bellwether_types::thin::is_thin(path))
+        && file.starts_with("disk-")
+        && (file.ends_with(".raw") || is_encrypted(file));
+    if !is_named {
+        return false;
+    }
     let Ok(states) = fs::canonicalize(states) else { return false };
-    // Accept a missing file here; the copy reports it.
-    is_named && fs::canonicalize(path).ok().is_none_or(|real| real == states.join(below))
+    match fs::canonicalize(path) {
+        Ok(real) => real == states.join(below),
+        // Accept a missing file here; the copy reports it.
+        Err(_) => true,
+    }
 }
 
 /// Finds a directory that holds keys among a file's `ancestors`, which start with the file itself. The data directory
@@ -147,7 +174,10 @@ fn keys_among(ancestors: &[&Path]) -> Option<Place> {
     }
     let file = ancestors.first()?;
     let is_identity = file.ends_with("key.pem") && file.with_file_name("ca.pem").exists();
-    file.parent().filter(|_| is_identity).map(|directory| (directory.into(), "a private key"))
+    if !is_identity {
+        return None;
+    }
+    Some((file.parent()?.into(), "a private key"))
 }
 
 fn in_sysfs(device: u64) -> PathBuf {
@@ -158,10 +188,15 @@ fn in_sysfs(device: u64) -> PathBuf {
 /// arguments are sysfs paths.
 fn is_stored_on(upper: &Path, lower: &Path) -> bool {
     let Ok(real) = fs::canonicalize(upper) else { return upper == lower };
-    let disk = real.parent().filter(|_| real.join("partition").exists()).map(Path::to_path_buf);
-    let members = fs::read_dir(real.join("slaves")).into_iter().flatten().flatten();
-    fs::canonicalize(lower).is_ok_and(|it| it == real)
-        || members.map(|it| it.path()).chain(disk).any(|it| is_stored_on(&it, lower))
+    if fs::canonicalize(lower).is_ok_and(|it| it == real) {
+        return true;
+    }
+    for member in fs::read_dir(real.join("slaves")).into_iter().flatten().flatten() {
+        if is_stored_on(&member.path(), lower) {
+            return true;
+        }
+    }
+    real.join("partition").exists() && real.parent().is_some_and(|disk| is_stored_on(disk, lower))
 }
 
 fn is_same(one: &Metadata, other: &Metadata) -> bool {

@@ -136,7 +136,7 @@ impl Agent for AgentService {
         let look = tokio::task::spawn_blocking(move || {
             let _turn = turn;
             let of_host = vmm.and_then(|vmm| inspect::host_problem(&vmm).err());
-            let of_host = of_host.map(|text| inspect::file_problem(None, text));
+            let of_host = of_host.map(|problem| inspect::file_problem(None, problem.to_string()));
             let of_vm = inspect::problems(&spec, &root, cluster, &own, &keys);
             let mut answer = reply(of_host.into_iter().chain(of_vm).collect());
             if is_readiness_test

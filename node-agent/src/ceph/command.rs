@@ -1,7 +1,8 @@
-//! Runs the `ceph` command. Errors are sentences for an operator.
+//! Runs the `ceph` command.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
+use std::io;
 use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
@@ -19,6 +20,29 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum number of active MDS daemons to query. Having more is an error.
 const DAEMONS_MAX: usize = 32;
 const ERROR_CHARS_MAX: usize = 300;
+
+/// Why the `ceph` command has given no usable answer.
+#[derive(Debug, thiserror::Error)]
+pub enum CommandError {
+    #[error("cannot run `ceph` ({0}); install the package ceph-common")]
+    Spawn(io::Error),
+    #[error("`ceph {what}` did not finish in {} s", timeout.as_secs())]
+    Timeout { what: String, timeout: Duration },
+    #[error("`ceph {what}` failed: {message}")]
+    Failed { what: String, message: String },
+    #[error("cannot parse the output of `ceph {what}`: {source}")]
+    Unparsable { what: String, source: serde_json::Error },
+    #[error("MDS rank {0} is not active")]
+    InactiveRank(i64),
+    #[error("the Ceph user can see no file system")]
+    NoFileSystem,
+    #[error("the Ceph user can see more than {DAEMONS_MAX} active MDS daemons")]
+    TooManyDaemons,
+    #[error("the MDS gives no usable address for {client:?}")]
+    NoAddress { client: String },
+    #[error("`ceph fs dump` shows no max_file_size")]
+    NoFileSizeLimit,
+}
 
 #[derive(Deserialize)]
 pub(super) struct FsDump {
@@ -60,6 +84,13 @@ pub(super) struct Session {
     inst: String,
 }
 
+impl Daemon {
+    fn serves(&self, rank: i64) -> bool {
+        let is_up = matches!(self.state.as_str(), "up:active" | "up:stopping");
+        self.rank == rank && is_up && self.laggy_since.is_none()
+    }
+}
+
 impl FsDump {
     /// The IDs of the running MDS daemons with this name. A daemon gets a new one at each start.
     pub(super) fn gids_of(&self, name: &str) -> impl Iterator<Item = u64> {
@@ -76,23 +107,20 @@ impl FsDump {
     }
 
     /// The MDS daemon that serves each rank. Fails during an MDS failover.
-    pub(super) fn serving(&self) -> Result<Vec<String>, String> {
+    pub(super) fn serving(&self) -> Result<Vec<String>, CommandError> {
         let mut names = Vec::new();
         for MdsMap { ranks, info, .. } in self.filesystems.iter().map(|it| &it.mdsmap) {
             for rank in ranks {
-                let serves = |it: &&Daemon| {
-                    let is_up = matches!(it.state.as_str(), "up:active" | "up:stopping");
-                    it.rank == *rank && is_up && it.laggy_since.is_none()
+                let Some(daemon) = info.values().find(|it| it.serves(*rank)) else {
+                    return Err(CommandError::InactiveRank(*rank));
                 };
-                let daemon = info.values().find(serves);
-                let daemon = daemon.ok_or_else(|| format!("MDS rank {rank} is not active"))?;
                 names.push(format!("mds.{}", daemon.name));
             }
         }
         match names.len() {
-            0 => Err("the Ceph user can see no file system".to_owned()),
+            0 => Err(CommandError::NoFileSystem),
             1..=DAEMONS_MAX => Ok(names),
-            _ => Err(format!("the Ceph user can see more than {DAEMONS_MAX} active MDS daemons")),
+            _ => Err(CommandError::TooManyDaemons),
         }
     }
 }
@@ -100,7 +128,7 @@ impl FsDump {
 impl Session {
     /// The client's address with its nonce. Blocklisting an address without a nonce would block everything on that
     /// host, including its Ceph daemons.
-    pub(super) fn address(&self) -> Result<String, String> {
+    pub(super) fn address(&self) -> Result<String, CommandError> {
         let address = self.inst.split_once(' ').map_or("", |(_, address)| address);
         let address =
             ["v1:", "v2:"].iter().find_map(|it| address.strip_prefix(it)).unwrap_or(address);
@@ -111,7 +139,7 @@ impl Session {
         if is_one_client {
             Ok(address.to_owned())
         } else {
-            Err(format!("the MDS gives no usable address for {:?}", self.inst))
+            Err(CommandError::NoAddress { client: self.inst.clone() })
         }
     }
 }
@@ -139,30 +167,34 @@ impl CephCommand {
         Self { options: vec!["--conf".into(), conf.into()], timeout: self.timeout }
     }
 
-    async fn spawn(&self, words: &[&str]) -> Result<Child, String> {
+    async fn spawn(&self, words: &[&str]) -> Result<Child, CommandError> {
         let mut command = Command::new("ceph");
         command.args(&self.options).args(words).kill_on_drop(true);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         // Spawn on a blocking thread, because spawning can block. The child closes its inherited descriptors of files
         // on the storage, and that waits while ceph-fuse is stalled.
         let spawned = tokio::task::spawn_blocking(move || command.spawn()).await;
-        spawned.unwrap_or_else(|error| Err(error.into())).map_err(|error| {
-            format!("cannot run `ceph` ({error}); install the package ceph-common")
-        })
+        match spawned {
+            Ok(child) => child.map_err(CommandError::Spawn),
+            Err(error) => Err(CommandError::Spawn(error.into())),
+        }
     }
 
     async fn in_time<T>(
         &self,
         what: &str,
-        work: impl Future<Output = Result<T, String>>,
-    ) -> Result<T, String> {
-        let late = |_| format!("`ceph {what}` did not finish in {} s", self.timeout.as_secs());
-        tokio::time::timeout(self.timeout, work).await.map_err(late)?
+        work: impl Future<Output = Result<T, CommandError>>,
+    ) -> Result<T, CommandError> {
+        match tokio::time::timeout(self.timeout, work).await {
+            Ok(outcome) => outcome,
+            Err(_) => Err(CommandError::Timeout { what: what.to_owned(), timeout: self.timeout }),
+        }
     }
 
     /// Runs a command and parses its output.
-    pub async fn ask<T: DeserializeOwned>(&self, words: &[&str]) -> Result<T, String> {
-        let (what, words) = (words.join(" "), [words, &["--format=json"]].concat());
+    pub async fn ask<T: DeserializeOwned>(&self, words: &[&str]) -> Result<T, CommandError> {
+        let what = words.join(" ");
+        let words = [words, &["--format=json"]].concat();
         let run = async {
             let output = self.spawn(&words).await?.wait_with_output().await;
             output.map_err(|error| failure(&what, &error.to_string()))
@@ -172,11 +204,14 @@ impl CephCommand {
             return Err(failure(&what, &String::from_utf8_lossy(&output.stderr)));
         }
         serde_json::from_slice(&output.stdout)
-            .map_err(|error| format!("cannot parse the output of `ceph {what}`: {error}"))
+            .map_err(|source| CommandError::Unparsable { what, source })
     }
 
     /// Sends a command to the MDS of every rank. It succeeds only if all are active and answer.
-    pub async fn tell_ranks<T: DeserializeOwned>(&self, words: &[&str]) -> Result<Vec<T>, String> {
+    pub async fn tell_ranks<T: DeserializeOwned>(
+        &self,
+        words: &[&str],
+    ) -> Result<Vec<T>, CommandError> {
         let daemons = self.ask::<FsDump>(&["fs", "dump"]).await?.serving()?;
         let commands: Vec<Vec<&str>> =
             daemons.iter().map(|daemon| [&["tell", daemon.as_str()][..], words].concat()).collect();
@@ -185,25 +220,28 @@ impl CephCommand {
     }
 
     /// The smallest `max_file_size` of the file systems that the Ceph user can see, and the name of the one that has it.
-    pub async fn file_bytes_max(&self) -> Result<(u64, String), String> {
+    pub async fn file_bytes_max(&self) -> Result<(u64, String), CommandError> {
         let all = self.ask::<FsDump>(&["fs", "dump"]).await?.filesystems.into_iter();
         let limits = all.filter_map(|it| Some((it.mdsmap.max_file_size?, it.mdsmap.fs_name)));
-        limits.min().ok_or_else(|| "`ceph fs dump` shows no max_file_size".to_owned())
+        limits.min().ok_or(CommandError::NoFileSizeLimit)
     }
 
     /// Returns the ID and address of each of `clients` that has a session with an MDS of any rank.
-    pub async fn sessions_of(&self, clients: &[u64]) -> Result<Vec<(u64, String)>, String> {
+    pub async fn sessions_of(&self, clients: &[u64]) -> Result<Vec<(u64, String)>, CommandError> {
         let ranks: Vec<Vec<Session>> = self.tell_ranks(&["client", "ls"]).await?;
-        let sessions = ranks.iter().flatten().filter(|it| clients.contains(&it.id));
-        let found = sessions.map(|it| it.address().map(|address| (it.id, address)));
-        let mut found = found.collect::<Result<Vec<_>, _>>()?;
+        let mut found = Vec::new();
+        for session in ranks.iter().flatten() {
+            if clients.contains(&session.id) {
+                found.push((session.id, session.address()?));
+            }
+        }
         found.sort();
         found.dedup();
         Ok(found)
     }
 
     /// Starts `ceph` without a command. It connects, and then waits for commands on its standard input.
-    pub async fn connect(&self) -> Result<Connected, String> {
+    pub async fn connect(&self) -> Result<Connected, CommandError> {
         self.spawn(&[]).await.map(Connected)
     }
 
@@ -213,27 +251,31 @@ impl CephCommand {
         Connected(mut child): Connected,
         addresses: &[&str],
         seconds: u64,
-    ) -> Result<(), String> {
+    ) -> Result<(), CommandError> {
         const WHAT: &str = "osd blocklist add";
-        let lines = addresses.iter().map(|address| format!("{WHAT} {address} {seconds}\n"));
-        let lines = lines.collect::<Vec<_>>().concat();
-        let pipes = child.stdin.take().zip(child.stderr.take());
-        let (mut input, messages) = pipes.ok_or_else(|| failure(WHAT, "it has no pipes"))?;
+        let mut lines = String::new();
+        for address in addresses {
+            lines += &format!("{WHAT} {address} {seconds}\n");
+        }
+        let (Some(mut input), Some(messages)) = (child.stdin.take(), child.stderr.take()) else {
+            return Err(failure(WHAT, "it has no pipes"));
+        };
         let run = async move {
             // Ignore a write error: if `ceph` has exited, its last line of output says why.
             let _exited = input.write_all(lines.as_bytes()).await;
             drop(input);
             // Check the output of `ceph`, because its exit status is 0 even if a command fails.
-            let (mut messages, mut last) = (BufReader::new(messages).lines(), String::new());
+            let mut messages = BufReader::new(messages).lines();
+            let mut last = String::new();
             let mut missing = addresses.len();
             while missing > 0 {
                 let Ok(Some(line)) = messages.next_line().await else {
                     return Err(failure(WHAT, &last));
                 };
-                match line.starts_with("blocklisting ") {
-                    true => missing -= 1,
-                    false if line.trim().is_empty() => {}
-                    false => last = line,
+                if line.starts_with("blocklisting ") {
+                    missing -= 1;
+                } else if !line.trim().is_empty() {
+                    last = line;
                 }
             }
             Ok(())
@@ -245,9 +287,12 @@ impl CephCommand {
 /// A `ceph` process that is connected and waits for commands. It is killed when dropped.
 pub struct Connected(Child);
 
-fn failure(what: &str, messages: &str) -> String {
+fn failure(what: &str, messages: &str) -> CommandError {
     let last = messages.lines().rfind(|line| !line.trim().is_empty()).unwrap_or("no message");
-    format!("`ceph {what}` failed: {}", last.chars().take(ERROR_CHARS_MAX).collect::<String>())
+    CommandError::Failed {
+        what: what.to_owned(),
+        message: last.chars().take(ERROR_CHARS_MAX).collect(),
+    }
 }
 
 #[cfg(test)]
@@ -271,7 +316,7 @@ mod tests {
             json!({"name": "b", "rank": 1, "state": "up:active", "laggy_since": "now"}),
             json!({"name": "b", "rank": 0, "state": "up:standby-replay"}),
         ] {
-            assert_eq!(serving(second).unwrap_err(), "MDS rank 1 is not active");
+            assert_eq!(serving(second).unwrap_err().to_string(), "MDS rank 1 is not active");
         }
     }
 

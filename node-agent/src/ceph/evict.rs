@@ -24,7 +24,6 @@ use tonic::Status;
 use super::probe::Probe;
 use super::{BLOCKLIST_S, Ceph};
 use crate::heartbeat::heartbeat_dir;
-use crate::lookups::Found;
 use crate::wire;
 
 const CLIENTS_MAX: usize = 16;
@@ -42,14 +41,22 @@ const FLUSH_INTERVAL: Duration = Duration::from_millis(50);
 
 const STALLED: &str = "the storage is too slow for this node to tell whether the other one writes";
 
-pub(super) fn read(path: &Path) -> Found<Vec<u8>> {
+/// A watched file cannot be read.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot read `{}`: {source}", path.display())]
+pub(super) struct Unreadable {
+    path: PathBuf,
+    source: io::Error,
+}
+
+pub(super) fn read(path: &Path) -> Result<Vec<u8>, Unreadable> {
     let mut bytes = Vec::new();
     // `fs::open` bypasses the page cache of ceph-fuse. That cache can miss another host's writes to the file,
     // which would make a live node look silent.
     let file = fs::open(path, Open::read());
     match file.and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            Err(format!("cannot read `{}`: {error}", path.display()))
+            Err(Unreadable { path: path.to_owned(), source: error })
         }
         _ => Ok(bytes),
     }
@@ -92,8 +99,8 @@ impl Ceph {
                 tokio::pin!(round);
                 let silence = loop {
                     tokio::select! {
-                        ready = &mut prepare => prepared = Some(ready.map_err(Status::unavailable)?),
-                        silence = &mut round => break silence.map_err(Status::unavailable)?,
+                        ready = &mut prepare => prepared = Some(ready.map_err(unavailable)?),
+                        silence = &mut round => break silence?,
                     }
                 };
                 match silence {
@@ -106,11 +113,11 @@ impl Ceph {
         }
         let (connected, sessions) = match prepared {
             Some(prepared) => prepared,
-            None => prepare.await.map_err(Status::unavailable)?,
+            None => prepare.await.map_err(unavailable)?,
         };
         let addresses: Vec<&str> = sessions.iter().map(|(_, address)| address.as_str()).collect();
         let blocklisted = command.blocklist(connected, &addresses, BLOCKLIST_S).await;
-        blocklisted.map_err(Status::unavailable)?;
+        blocklisted.map_err(unavailable)?;
         if !addresses.is_empty() {
             tracing::warn!(?addresses, "blocklisted the Ceph clients of a lost node");
             tokio::spawn(hasten_recovery(self.probe.clone(), places.probe_dir, vms));
@@ -155,6 +162,10 @@ async fn hasten_recovery(probe: Probe, probe_dir: PathBuf, vms: usize) {
         let _only_slower = timeout(FLUSH_INTERVAL * FLUSHES, probe.touch(&probe_dir)).await;
         sleep(FLUSH_INTERVAL).await;
     }
+}
+
+fn unavailable(error: impl std::error::Error) -> Status {
+    Status::unavailable(error.to_string())
 }
 
 fn watched_files(storage: &Path, watch: &v1::EvictionWatch) -> Result<Vec<PathBuf>, Status> {
@@ -214,7 +225,7 @@ impl<'a> Watch<'a> {
 
     /// Runs one round of checking whether the node to be evicted is silent. Reads every watched file, and makes a test
     /// write to see whether the storage responds to this node.
-    async fn round(&mut self) -> Result<Silence, String> {
+    async fn round(&mut self) -> Result<Silence, Status> {
         // Time these reads and the write from when they were due, so that a delay on this node counts like a stall of
         // the storage.
         let begun = self.next_round;
@@ -230,10 +241,12 @@ impl<'a> Watch<'a> {
             return Ok(Silence::Stalled);
         }
         let Ok(written) = written else { return Ok(Silence::Stalled) };
-        written.map_err(|error| format!("this node cannot write to the storage: {error}"))?;
+        written.map_err(|error| {
+            Status::unavailable(format!("this node cannot write to the storage: {error}"))
+        })?;
         let now_ms = self.now_ms();
         for (file, content) in contents.into_iter().enumerate() {
-            if let Some(content) = content.transpose()?
+            if let Some(content) = content.transpose().map_err(unavailable)?
                 && !is_claimed_elsewhere(&content, self.node)
             {
                 self.quiet.saw(file, content, now_ms);

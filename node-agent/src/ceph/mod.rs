@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bellwether_broker::fs::mount::is_on_ceph_fuse;
-use bellwether_claim::{StorageClass, check_mount};
+use bellwether_claim::{MountError, StorageClass, check_mount};
 use bellwether_proto::v1;
 use bellwether_proto::v1::host_ceph_server::HostCeph;
 use bellwether_types::ceph::BLOCKLIST_S;
@@ -30,7 +30,7 @@ use self::managed::Managed;
 use self::probe::Probe;
 use crate::config::AgentConfig;
 use crate::heartbeat::heartbeat_dir;
-use crate::lookups::{Found, Lookups};
+use crate::lookups::Lookups;
 
 /// The interval between checks of the mounts.
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -45,36 +45,47 @@ struct Client {
     is_fuse: bool,
 }
 
-fn attribute(path: &Path, name: &str) -> Found<String> {
+/// Why a storage's mount cannot be used.
+#[derive(Debug, thiserror::Error)]
+enum UnusableMount {
+    #[error(transparent)]
+    Refused(#[from] MountError),
+    #[error("cannot read {name} of `{}` ({source}); check the mount, which needs Linux 5.11 or ceph-fuse 16", path.display())]
+    Attribute { path: PathBuf, name: &'static str, source: rustix::io::Errno },
+    #[error("`{}` has the unknown client ID {name:?}", path.display())]
+    UnknownClient { path: PathBuf, name: String },
+    #[error(
+        "`{}` has the stripe count {count}, with which a host's loss damages files; set it to 1, and copy the files",
+        path.display()
+    )]
+    Striped { path: PathBuf, count: u32 },
+}
+
+fn attribute(path: &Path, name: &'static str) -> Result<String, UnusableMount> {
     let mut value = [0_u8; 64];
-    let length = rustix::fs::getxattr(path, name, &mut value[..]).map_err(|error| {
-        let remedy = "check the mount, which needs Linux 5.11 or ceph-fuse 16";
-        format!("cannot read {name} of `{}` ({error}); {remedy}", path.display())
-    })?;
+    let length = rustix::fs::getxattr(path, name, &mut value[..])
+        .map_err(|source| UnusableMount::Attribute { path: path.to_owned(), name, source })?;
     Ok(String::from_utf8_lossy(&value[..length]).into_owned())
 }
 
 /// The Ceph client of the mount at `path`; `None` if it is not on CephFS.
-fn client_at(path: &Path) -> Found<Option<Client>> {
-    if check_mount(path).map_err(|error| error.to_string())? != StorageClass::CephFs {
+fn client_at(path: &Path) -> Result<Option<Client>, UnusableMount> {
+    if check_mount(path)? != StorageClass::CephFs {
         return Ok(None);
     }
     let name = attribute(path, "ceph.client_id")?;
-    let id = name.strip_prefix("client").and_then(|id| id.parse().ok());
-    let id =
-        id.ok_or_else(|| format!("`{}` has the unknown client ID {name:?}", path.display()))?;
+    let Some(Ok(id)) = name.strip_prefix("client").map(str::parse) else {
+        return Err(UnusableMount::UnknownClient { path: path.to_owned(), name });
+    };
     let is_fuse = File::open(path).is_ok_and(|directory| is_on_ceph_fuse(&directory));
     Ok(Some(Client { fsid: attribute(path, "ceph.cluster_fsid")?, id, is_fuse }))
 }
 
 /// Refuses a directory whose new files are striped. When Ceph recovers a small one from a dead client, it extends it.
-fn check_layout(path: &Path) -> Found<()> {
+fn check_layout(path: &Path) -> Result<(), UnusableMount> {
     let count_of = |dir| attribute(dir, "ceph.dir.layout.stripe_count").ok()?.parse::<u32>().ok();
     match path.ancestors().find_map(count_of) {
-        Some(count @ 2..) => Err(format!(
-            "`{}` has the stripe count {count}, with which a host's loss damages files; set it to 1, and copy the files",
-            path.display()
-        )),
+        Some(count @ 2..) => Err(UnusableMount::Striped { path: path.to_owned(), count }),
         _ => Ok(()),
     }
 }
@@ -166,9 +177,9 @@ pub struct Ceph {
     managed: Option<Arc<Managed>>,
     known: Mutex<Known>,
     storages_changed: Notify,
-    mounts: Lookups<Option<Client>>,
-    layouts: Lookups<()>,
-    contents: Lookups<Vec<u8>>,
+    mounts: Lookups<Option<Client>, UnusableMount>,
+    layouts: Lookups<(), UnusableMount>,
+    contents: Lookups<Vec<u8>, evict::Unreadable>,
     probe: Probe,
 }
 
@@ -277,13 +288,14 @@ impl Ceph {
     async fn refresh_clients(&self) -> Vec<String> {
         let storages = self.known.lock().storages.clone();
         let mounts = self.mounts.all(&storages, STORAGE_TIMEOUT).await;
-        let (mut known, mut problems) = (self.known.lock(), Vec::new());
+        let mut known = self.known.lock();
+        let mut problems = Vec::new();
         let fsid = known.fsid().map(str::to_owned);
         known.clients.retain(|(path, _)| storages.contains(path));
         for (path, mount) in storages.into_iter().zip(mounts) {
             match mount {
                 None => problems.push(format!("storage `{}` does not answer", path.display())),
-                Some(Err(why)) => problems.push(why),
+                Some(Err(why)) => problems.push(why.to_string()),
                 Some(Ok(client)) => {
                     known.clients.retain(|(other, _)| *other != path);
                     known.clients.extend(client.map(|client| (path, client)));
@@ -297,7 +309,8 @@ impl Ceph {
     }
 
     async fn check_eviction(&self, fsid: &str) -> Result<(), String> {
-        let result = checks::can_evict(&self.command(), fsid).await;
+        let result =
+            checks::can_evict(&self.command(), fsid).await.map_err(|error| error.to_string());
         self.known.lock().can_evict = Some((Instant::now(), result.clone()));
         result
     }
@@ -306,14 +319,16 @@ impl Ceph {
         let mut problems = self.refresh_clients().await;
         let on_ceph = Vec::from_iter(self.known.lock().clients.iter().map(|it| it.0.clone()));
         let layouts = self.layouts.all(&on_ceph, STORAGE_TIMEOUT).await;
-        let striped = Vec::from_iter(layouts.into_iter().flatten().filter_map(Result::err));
+
         let Some((_, fsid)) = self.probe_dir_and_fsid() else { return Vec::new() };
         let is_default = self.known.lock().is_default_on_ceph();
         if !is_default {
             // Other checks report a named storage that does not answer.
             problems.clear();
         }
-        problems.extend(striped);
+        for error in layouts.into_iter().flatten().filter_map(Result::err) {
+            problems.push(error.to_string());
+        }
         let mounts = if problems.is_empty() {
             // The agent itself chooses the settings of a managed mount.
             let checked = if self.managed_conf().is_some() {
@@ -330,13 +345,15 @@ impl Ceph {
         let verdict = if is_default || eviction.is_ok() { "failed" } else { "warning" };
         let blocklist = match checks::blocklists(&self.command()).await {
             Ok(()) => {
-                let lasts = checks::blocklist_lasts(&self.command()).await;
+                let lasts =
+                    checks::blocklist_lasts(&self.command()).await.map_err(|why| why.to_string());
                 lasts.and(self.known.lock().check_one_cluster()).map_err(|why| ("warning", why))
             }
-            Err(why) => Err((verdict, why)),
+            Err(why) => Err((verdict, why.to_string())),
         };
-        let sizes =
-            checks::allows_large_files(&self.command()).await.map_err(|why| ("warning", why));
+        let sizes = checks::allows_large_files(&self.command())
+            .await
+            .map_err(|why| ("warning", why.to_string()));
         let failed = |why| (verdict, why);
         vec![
             finding("ceph-mount", mounts, "the mount options are safe"),

@@ -23,28 +23,42 @@ const fn default_timeout_s() -> u64 {
     TIMEOUT_S
 }
 
+/// What is wrong with `commands` or `reboot_command`.
+#[derive(PartialEq, Eq, Debug, thiserror::Error)]
+pub enum InvalidCommand {
+    #[error("`{setting}` must list a program and its arguments, without NUL characters")]
+    Argv { setting: String },
+    #[error("`commands` may have at most {COMMANDS_MAX} entries")]
+    TooMany,
+    /// The text is that of [`check_command_name`].
+    #[error("{0}")]
+    Name(String),
+    #[error("`commands.{name}.timeout_s` must be from 1 to {TIMEOUT_S_MAX}")]
+    Timeout { name: String },
+}
+
 /// Validates `commands` and `reboot_command` in the agent's configuration.
-pub fn check(config: &AgentConfig) -> Result<(), String> {
-    let is_argv = |argv: &[String]| {
-        argv.first().is_some_and(|it| !it.is_empty()) && !argv.iter().any(|it| it.contains('\0'))
-    };
-    let expected = "must list a program and its arguments, without NUL characters";
+pub fn check(config: &AgentConfig) -> Result<(), InvalidCommand> {
     if config.reboot_command.as_deref().is_some_and(|argv| !is_argv(argv)) {
-        return Err(format!("`reboot_command` {expected}"));
+        return Err(InvalidCommand::Argv { setting: "reboot_command".into() });
     }
     if config.commands.len() > COMMANDS_MAX {
-        return Err(format!("`commands` may have at most {COMMANDS_MAX} entries"));
+        return Err(InvalidCommand::TooMany);
     }
     for (name, command) in &config.commands {
-        check_command_name(name)?;
+        check_command_name(name).map_err(InvalidCommand::Name)?;
         if !is_argv(&command.argv) {
-            return Err(format!("`commands.{name}.argv` {expected}"));
+            return Err(InvalidCommand::Argv { setting: format!("commands.{name}.argv") });
         }
         if !(1..=TIMEOUT_S_MAX).contains(&command.timeout_s) {
-            return Err(format!("`commands.{name}.timeout_s` must be from 1 to {TIMEOUT_S_MAX}"));
+            return Err(InvalidCommand::Timeout { name: name.clone() });
         }
     }
     Ok(())
+}
+
+fn is_argv(argv: &[String]) -> bool {
+    argv.first().is_some_and(|it| !it.is_empty()) && !argv.iter().any(|it| it.contains('\0'))
 }
 
 /// Returns the command that reboots the host. The default command applies only if the node is a whole host: its agent
@@ -84,7 +98,7 @@ mod tests {
             ("[commands.up]\nargv = [\"true\"]\ntimeout_s = 0", "commands.up.timeout_s"),
             ("[commands.\"a b\"]\nargv = [\"true\"]", "`a b`"),
         ] {
-            let refused = check(&parse(text)).unwrap_err();
+            let refused = check(&parse(text)).unwrap_err().to_string();
             assert!(refused.contains(part), "{text}: {refused}");
         }
     }

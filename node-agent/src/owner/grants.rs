@@ -54,7 +54,7 @@ pub(super) async fn check_disks(host: &VmHost, paths: Vec<PathBuf>) -> Result<()
     let (own, root) = (host.node.own_files.clone(), storage.clone());
     let check = move || Ok(paths.iter().try_for_each(|path| own.check("disk", path, &root)));
     let checked = on_storage(&storage, check).await?;
-    checked.map_err(|problem| Failure::failed(Code::FailedPrecondition, problem))
+    checked.map_err(|problem| Failure::failed(Code::FailedPrecondition, problem.to_string()))
 }
 
 /// Gives the VMM the keys of these disks. Call it before the VMM opens them, whether or not it is jailed.

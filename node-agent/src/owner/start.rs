@@ -54,8 +54,10 @@ impl<'a> Start<'a> {
             on_storage(&prepare.storage, look).await?;
         // If the storage has a notice that the cluster was recovered from a lost quorum, apply it. The recovery may
         // have replaced the leader that sent this command; if so, that leader's later commands are refused.
-        let applied = notice.map(|notice| notice::apply_notice(node, &notice)).transpose();
-        applied.map_err(|error| Failure::failed(Code::Unavailable, error))?;
+        if let Some(notice) = notice {
+            notice::apply_notice(node, &notice)
+                .map_err(|error| Failure::failed(Code::Unavailable, error.to_string()))?;
+        }
         let by_owner = node.owner_fencing.by_owner(prepare.pause_ms);
         if problems.is_empty() {
             Ok(Self { prepare, spec, after_hotplug, limits, by_owner })

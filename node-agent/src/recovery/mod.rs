@@ -50,15 +50,18 @@ impl RecoveryService {
         root: String,
         work: impl FnOnce(PathBuf) -> Result<T, StorageError> + Send + 'static,
     ) -> Answered<T> {
-        let (turn, cluster) = (Arc::clone(&self.turn).lock_owned().await, self.node.cluster);
-        let done = tokio::task::spawn_blocking(move || {
-            let (_turn, root) = (turn, PathBuf::from(root));
+        let turn = Arc::clone(&self.turn).lock_owned().await;
+        let cluster = self.node.cluster;
+        let done = blocking(move || {
+            let _turn = turn;
+            let root = PathBuf::from(root);
             storage::check_root(&root)?;
             storage::require_owner(&root, cluster)?;
             work(root)
         });
-        let done = done.await.map_err(|error| Status::internal(error.to_string()))?;
-        done.map(Response::new).map_err(|error| Status::failed_precondition(error.to_string()))
+        done.await?
+            .map(Response::new)
+            .map_err(|error| Status::failed_precondition(error.to_string()))
     }
 
     /// Like [`Self::on_storage`], but tells a full storage from other errors.
@@ -71,7 +74,8 @@ impl RecoveryService {
             Err(error) if error.is_full() => Ok(Err(Status::resource_exhausted(error.to_string()))),
             recorded => recorded.map(Ok),
         });
-        recorded.await?.into_inner().map(|()| Response::new(v1::Done {}))
+        recorded.await?.into_inner()?;
+        Ok(Response::new(v1::Done {}))
     }
 }
 
@@ -85,20 +89,23 @@ impl HostRecovery for RecoveryService {
             request.into_inner();
         let controllers = controllers.iter().filter_map(known_controller).collect();
         let notice = Notice { term, controllers, members_below };
-        let newest = notice::apply_notice(&self.node, &notice).map_err(Status::unavailable)?;
+        let newest = notice::apply_notice(&self.node, &notice)
+            .map_err(|error| Status::unavailable(error.to_string()))?;
         if newest > term {
             return Err(Status::failed_precondition(
                 "the cluster was recovered again since; only its newest recovery counts",
             ));
         }
-        self.on_storage(storage, move |root| notice::publish(&root, &notice).map(|()| v1::Done {}))
-            .await
+        self.on_storage(storage, move |root| {
+            notice::publish(&root, &notice)?;
+            Ok(v1::Done {})
+        })
+        .await
     }
 
     async fn survey_node(&self, _: Request<v1::SurveyRequest>) -> Answered<v1::NodeSurvey> {
         let node = Arc::clone(&self.node);
-        let read = tokio::task::spawn_blocking(move || survey::of_node(&node)).await;
-        let read = read.map_err(|error| Status::internal(error.to_string()))?;
+        let read = blocking(move || survey::of_node(&node)).await?;
         read.map(Response::new).map_err(|error| Status::unavailable(error.to_string()))
     }
 
@@ -119,10 +126,10 @@ impl HostRecovery for RecoveryService {
         request: Request<v1::SurveyClaimRequest>,
     ) -> Answered<v1::SurveyedClaim> {
         let v1::SurveyClaimRequest { storage, vm_id } = request.into_inner();
-        let (root, vm) = (PathBuf::from(storage), crate::wire::vm_id(&vm_id)?);
+        let root = PathBuf::from(storage);
+        let vm = crate::wire::vm_id(&vm_id)?;
         // A failover waits for this, so it does not queue behind other work on the storage.
-        let read = tokio::task::spawn_blocking(move || survey::claim(&root, vm)).await;
-        let read = read.map_err(|error| Status::internal(error.to_string()))?;
+        let read = blocking(move || survey::claim(&root, vm)).await?;
         read.map(Response::new).map_err(|error| Status::failed_precondition(error.to_string()))
     }
 
@@ -130,8 +137,7 @@ impl HostRecovery for RecoveryService {
         let storage = request.into_inner();
         let root = PathBuf::from(&storage.path);
         self.files.require_mounted(storage).await?;
-        let read = tokio::task::spawn_blocking(move || contents::files(&root)).await;
-        let read = read.map_err(|error| Status::internal(error.to_string()))?;
+        let read = blocking(move || contents::files(&root)).await?;
         read.map(Response::new).map_err(|error| Status::failed_precondition(error.to_string()))
     }
 
@@ -139,7 +145,8 @@ impl HostRecovery for RecoveryService {
         let v1::RecordFillsRequest { storage, vm_id, fills } = request.into_inner();
         let vm = crate::wire::vm_id(&vm_id)?;
         self.on_storage(storage, move |root| {
-            moves::record_fills(&root, vm, &fills).map(|()| v1::Done {})
+            moves::record_fills(&root, vm, &fills)?;
+            Ok(v1::Done {})
         })
         .await
     }
@@ -152,7 +159,8 @@ impl HostRecovery for RecoveryService {
         let test = vm.unwrap_or_default();
         let vm = crate::wire::vm_id(&test.vm_id)?;
         self.on_storage(storage, move |root| {
-            moves::record_test_vm(&root, vm, &test).map(|()| v1::Done {})
+            moves::record_test_vm(&root, vm, &test)?;
+            Ok(v1::Done {})
         })
         .await
     }
@@ -210,12 +218,20 @@ impl HostRecovery for RecoveryService {
     }
 }
 
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Status> {
+    tokio::task::spawn_blocking(work).await.map_err(|error| Status::internal(error.to_string()))
+}
+
 /// The names in a directory.
 fn names_in(dir: &Path) -> Result<Vec<String>, StorageError> {
     let failed = |source| StorageError::Io { operation: "read", path: dir.into(), source };
-    let name = |entry: std::fs::DirEntry| entry.file_name().to_string_lossy().into_owned();
-    let entries = std::fs::read_dir(dir).map_err(failed)?;
-    entries.map(|entry| entry.map(name).map_err(failed)).collect()
+    let mut names = Vec::new();
+    for entry in std::fs::read_dir(dir).map_err(failed)? {
+        names.push(entry.map_err(failed)?.file_name().to_string_lossy().into_owned());
+    }
+    Ok(names)
 }
 
 /// Writes a file on the storage atomically, even if another node writes the same file at the same time.

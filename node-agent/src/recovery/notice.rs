@@ -10,14 +10,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bellwether_member::{KnownController, write_atomic};
+use bellwether_member::{KnownController, MemberError, write_atomic};
 use serde::{Deserialize, Serialize};
 use tonic::service::Interceptor;
 use tonic::{Request, Status};
 
 use super::relocation;
 use crate::node::Node;
-use crate::runtime_dir::read_tail;
+use crate::runtime_dir::{RuntimeError, read_tail};
 use crate::storage::StorageError;
 
 pub const REPLACED: &str = "this controller was replaced by a recovery of the cluster; stop it";
@@ -53,24 +53,33 @@ impl Notice {
     }
 }
 
+/// Why the notice of a recovery was not persisted.
+#[derive(Debug, thiserror::Error)]
+pub enum NoticeError {
+    #[error(transparent)]
+    SaveTerm(#[from] RuntimeError),
+    #[error(transparent)]
+    SaveNotice(#[from] MemberError),
+}
+
 /// Applies and persists the notice of a recovery from a lost quorum, if it is newer than the known one. Returns the
 /// Raft term of the newest recovery.
-pub fn apply_notice(node: &Node, notice: &Notice) -> Result<u64, String> {
+pub fn apply_notice(node: &Node, notice: &Notice) -> Result<u64, NoticeError> {
     if node.terms.record_recovery(notice) {
         tracing::warn!(
             term = notice.term,
             "the cluster was recovered; earlier leaders are refused"
         );
         node.status_cache.hurry();
-        node.terms.record_term(notice.term).map_err(|error| error.to_string())?;
+        node.terms.record_term(notice.term)?;
         let path = node.own_files.data_dir.join(FILE);
-        write_atomic(&path, &notice.encode(), 0o600).map_err(|error| error.to_string())?;
+        write_atomic(&path, &notice.encode(), 0o600)?;
     }
     Ok(node.terms.recovery_term())
 }
 
 /// Loads the notice of the cluster's last recovery, if an earlier agent process saved one in the data directory.
-pub fn recall(node: &Node) -> Result<(), crate::runtime_dir::RuntimeError> {
+pub fn recall(node: &Node) -> Result<(), RuntimeError> {
     let Some(notice) = Notice::read(&node.own_files.data_dir.join(FILE)) else { return Ok(()) };
     node.terms.record_recovery(&notice);
     node.terms.record_term(notice.term).map(drop)
@@ -123,12 +132,16 @@ pub async fn watch(node: Arc<Node>, storage: PathBuf) {
             }
         }
         let look = move || {
-            let is_ours = || crate::storage::require_owner(&storage, node.cluster).is_ok();
-            let notice = read_shared(&storage).filter(|it| it.term > node.terms.recovery_term());
-            notice.filter(|_| is_ours()).map(|notice| apply_notice(&node, &notice))
+            let notice = read_shared(&storage)?;
+            if notice.term <= node.terms.recovery_term()
+                || crate::storage::require_owner(&storage, node.cluster).is_err()
+            {
+                return None;
+            }
+            Some(apply_notice(&node, &notice))
         };
         if let Ok(Some(Err(error))) = tokio::task::spawn_blocking(look).await {
-            tracing::error!(error, "cannot persist the record of a recovery");
+            tracing::error!(error = error.to_string(), "cannot persist the record of a recovery");
         }
         tokio::time::sleep(READ_INTERVAL).await;
     }

@@ -22,9 +22,16 @@ pub enum Location {
     Url(Uri),
 }
 
+/// An argument begins like a URL, but cannot be downloaded.
+#[derive(Debug, thiserror::Error)]
+#[error("`{}` is not a valid http or https URL", excerpt(text))]
+pub struct InvalidUrl {
+    text: String,
+}
+
 impl Location {
     /// An argument that begins with `SCHEME://` is a URL, and anything else is a path.
-    pub fn parse(word: OsString) -> Result<Self, String> {
+    pub fn parse(word: OsString) -> Result<Self, InvalidUrl> {
         let text = word.to_string_lossy();
         let is_scheme = |scheme: &&str| scheme.bytes().all(|it| it.is_ascii_alphanumeric());
         if text.split_once("://").map(|(scheme, _)| scheme).filter(is_scheme).is_none() {
@@ -32,7 +39,7 @@ impl Location {
         }
         match text.parse::<Uri>() {
             Ok(url) if matches!(url.scheme_str(), Some("http" | "https")) => Ok(Self::Url(url)),
-            _ => Err(format!("`{}` is not a valid http or https URL", excerpt(&text))),
+            _ => Err(InvalidUrl { text: text.into_owned() }),
         }
     }
 

@@ -30,7 +30,7 @@ pub use checksum::Checksum;
 pub use download::Reach;
 pub use error::Error;
 pub use extents::for_each_extent;
-pub use fetch::{Location, fetch, fetch_into};
+pub use fetch::{InvalidUrl, Location, fetch, fetch_into};
 pub use format::Format;
 pub use job::{Job, Scratch};
 pub use ova::{Appliance, Configurations, Devices, Export, Machine, describe, is_appliance, pack};

@@ -4,6 +4,7 @@
 mod archive;
 mod boot;
 mod description;
+mod error;
 mod export;
 mod hardware;
 mod items;
@@ -52,7 +53,7 @@ fn require_package(image: &Image) -> Result<Package, Error> {
 }
 
 fn parse(file: &Image, configuration: Option<&str>) -> Result<Descriptor, Error> {
-    ovf::parse(&text(file)?, configuration).map_err(|why| file.invalid(why))
+    ovf::parse(&text(file)?, configuration).map_err(|why| file.invalid(why.to_string()))
 }
 
 /// The appliance as one file: an OVA as it is, or an archive of a descriptor and the files beside it.
@@ -185,7 +186,10 @@ impl Members {
         // Check the declared size only for raw files. Exporters declare wrong sizes for sparse images, and such an
         // image's own tables show whether it is complete.
         let bytes = length(&member.file).map_err(&failed)?;
-        if bytes < file.bytes && format.is_none() && signature(&member.file)?.is_none() {
+        if file.bytes.is_some_and(|stated| bytes < stated)
+            && format.is_none()
+            && signature(&member.file)?.is_none()
+        {
             return Err(Error::Incomplete { file: member.name.clone(), bytes });
         }
         let unpacked = unpack(job, &member.name, member.file.try_clone().map_err(&failed)?)?;

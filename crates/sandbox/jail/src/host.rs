@@ -1,10 +1,10 @@
 //! Finds out whether this process can jail its children.
 
-use std::{fs, thread};
+use std::{fs, io, thread};
 
 use rustix::thread::{CapabilitySet, capabilities};
 
-use crate::{Profile, root, seccomp};
+use crate::{JailError, Profile, root, seccomp};
 
 /// The range of uids that jailed processes and disk owners use: its first uid, and its end.
 const UIDS: (u64, u64) = (0x7000_0000, 0x7FFE_0000);
@@ -18,27 +18,51 @@ const NEEDED: [(CapabilitySet, &str); 6] = [
     (CapabilitySet::DAC_OVERRIDE, "CAP_DAC_OVERRIDE"),
 ];
 
-/// Checks that children of this process can enter the jail; the error says why not. A short-lived thread tests the
-/// namespaces and the seccomp filter, so the process itself does not change.
-pub fn check_host() -> Result<(), String> {
+/// Why the children of this process cannot enter the jail.
+#[derive(Debug, thiserror::Error)]
+pub enum CannotJail {
+    #[error("the agent does not run as root")]
+    NotRoot,
+    #[error("cannot read capabilities: {0}")]
+    UnknownCapabilities(rustix::io::Errno),
+    #[error("the agent lacks {0}")]
+    LacksCapability(&'static str),
+    #[error("the agent runs in a user namespace that lacks the jail's uids")]
+    LacksUids,
+    #[error("cannot start a thread: {0}")]
+    NoThread(io::Error),
+    #[error("the test of the jail panicked")]
+    ProbePanicked,
+    #[error("cannot {}: {}", .0.step, .0.cause)]
+    ProbeFailed(JailError),
+}
+
+/// Checks that children of this process can enter the jail. A short-lived thread tests the namespaces and
+/// the seccomp filter, so the process itself does not change.
+pub fn check_host() -> Result<(), CannotJail> {
     if !rustix::process::geteuid().is_root() {
-        return Err("the agent does not run as root".into());
+        return Err(CannotJail::NotRoot);
     }
-    let held = capabilities(None).map_err(|error| format!("cannot read capabilities: {error}"))?;
-    if let Some((_, name)) = NEEDED.iter().find(|(needed, _)| !held.effective.contains(*needed)) {
-        return Err(format!("the agent lacks {name}"));
+    let held = capabilities(None).map_err(CannotJail::UnknownCapabilities)?;
+    for (needed, name) in NEEDED {
+        if !held.effective.contains(needed) {
+            return Err(CannotJail::LacksCapability(name));
+        }
     }
     for path in ["/proc/self/uid_map", "/proc/self/gid_map"] {
         // A kernel without user namespaces has no such file.
         if fs::read_to_string(path).is_ok_and(|map| !maps_our_ids(&map)) {
-            return Err("the agent runs in a user namespace that lacks the jail's uids".into());
+            return Err(CannotJail::LacksUids);
         }
     }
     let probe = thread::Builder::new()
         .spawn(|| root::isolate(Profile::Vmm).and_then(|()| seccomp::install(Profile::Vmm)))
-        .map_err(|error| format!("cannot start a thread: {error}"))?;
-    let outcome = probe.join().map_err(|_| "the test of the jail panicked".to_owned())?;
-    outcome.map(drop).map_err(|error| format!("cannot {}: {}", error.step, error.cause))
+        .map_err(CannotJail::NoThread)?;
+    match probe.join() {
+        Ok(Ok(_)) => Ok(()),
+        Ok(Err(error)) => Err(CannotJail::ProbeFailed(error)),
+        Err(_) => Err(CannotJail::ProbePanicked),
+    }
 }
 
 /// Whether a uid or gid map includes the jail's IDs. Each line has the first ID inside, the first ID outside and a

@@ -28,7 +28,7 @@ use std::path::{Path, PathBuf};
 
 pub use cgroup::{Cpu, Group, Groups, Limits, join_guests_group};
 pub use enter::{Protection, enter};
-pub use host::check_host;
+pub use host::{CannotJail, check_host};
 pub use spawn::spawn_in_pid_namespace;
 
 /// The kind of a jailed process, which decides what it may use besides its descriptors and the broker.

@@ -196,7 +196,9 @@ impl Managed {
         let id = match known {
             Some(id) => id,
             None => {
-                let client = client_at(&path).map_err(Error)?.filter(|it| it.fsid == config.fsid);
+                let client = client_at(&path)
+                    .map_err(|it| Error(it.to_string()))?
+                    .filter(|it| it.fsid == config.fsid);
                 let client = client.ok_or_else(|| {
                     Error(format!(
                         "another file system is mounted at {}; unmount it",

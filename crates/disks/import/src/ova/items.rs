@@ -3,6 +3,7 @@
 use bellwether_types::text::excerpt;
 use roxmltree::Node;
 
+use super::error::DescriptorError;
 use super::ovf::{CPU, MEMORY, all, attribute, field, resource};
 
 /// The configurations that an appliance offers, such as `small` and `large`.
@@ -15,25 +16,44 @@ pub struct Configurations {
 
 impl Configurations {
     /// Chooses the wanted configuration, or else the default one, or else the first.
-    pub(super) fn choose(root: Node<'_, '_>, wanted: Option<&str>) -> Result<Self, String> {
-        let nodes = || all(root, "DeploymentOptionSection").flat_map(|it| all(it, "Configuration"));
-        let offered: Vec<_> = nodes().filter_map(|it| attribute(it, "id")).collect();
-        if let Some(wanted) = wanted.filter(|wanted| !offered.contains(wanted)) {
-            let remedy = match &offered[..] {
-                [] => "omit --configuration".to_owned(),
-                ids => format!("choose one of {}", list(ids)),
-            };
-            return Err(format!("has no configuration `{}`; {remedy}", excerpt(wanted)));
+    pub(super) fn choose(
+        root: Node<'_, '_>,
+        wanted: Option<&str>,
+    ) -> Result<Self, DescriptorError> {
+        let nodes = Vec::from_iter(
+            all(root, "DeploymentOptionSection").flat_map(|it| all(it, "Configuration")),
+        );
+        let mut offered = Vec::new();
+        for node in &nodes {
+            if let Some(id) = attribute(*node, "id") {
+                offered.push(id.to_owned());
+            }
         }
-        let default = nodes().find(|it| matches!(attribute(*it, "default"), Some("true" | "1")));
-        let chosen = wanted.or(default.and_then(|it| attribute(it, "id")));
-        let chosen = chosen.or(offered.first().copied()).map(str::to_owned);
-        Ok(Self { offered: offered.into_iter().map(str::to_owned).collect(), chosen })
+        if let Some(wanted) = wanted {
+            let wanted = wanted.to_owned();
+            if offered.is_empty() {
+                return Err(DescriptorError::NoConfigurations { wanted });
+            }
+            if !offered.contains(&wanted) {
+                return Err(DescriptorError::UnknownConfiguration { wanted, offered });
+            }
+            return Ok(Self { offered, chosen: Some(wanted) });
+        }
+        let default =
+            nodes.iter().find(|it| matches!(attribute(**it, "default"), Some("true" | "1")));
+        let chosen = match default.and_then(|it| attribute(*it, "id")) {
+            Some(id) => Some(id.to_owned()),
+            None => offered.first().cloned(),
+        };
+        Ok(Self { offered, chosen })
     }
 
     /// A message that names the chosen configuration, if there was a choice.
     pub fn note(&self) -> Option<String> {
-        let chosen = excerpt(self.chosen.as_ref().filter(|_| self.offered.len() > 1)?);
+        if self.offered.len() < 2 {
+            return None;
+        }
+        let chosen = excerpt(self.chosen.as_ref()?);
         let offered = list(&self.offered);
         Some(format!("the VM gets the configuration `{chosen}`; --configuration takes {offered}"))
     }
@@ -45,14 +65,13 @@ impl Configurations {
 
     /// The hardware items, except those that only give the minimum or maximum of a resource.
     pub(super) fn items<'a>(&self, system: Node<'a, 'a>) -> Vec<Item<'a>> {
-        let section = all(system, "VirtualHardwareSection").take(1);
-        let nodes = section.flat_map(|it| it.children()).filter(|node| {
-            node.is_element()
-                && self.includes(*node)
-                && attribute(*node, "bound").is_none_or(|bound| bound == "normal")
-        });
+        let Some(section) = all(system, "VirtualHardwareSection").next() else { return Vec::new() };
         let mut items = Vec::<Item<'a>>::new();
-        for node in nodes {
+        for node in section.children() {
+            let is_bound = !matches!(attribute(node, "bound"), None | Some("normal"));
+            if !node.is_element() || !self.includes(node) || is_bound {
+                continue;
+            }
             match items.iter_mut().find(|item| item.is_continued_by(node)) {
                 Some(item) => item.0.push(node),
                 None => items.push(Item(vec![node])),
@@ -64,17 +83,23 @@ impl Configurations {
     /// The value of a property. `key` is either plain, such as `size`, or qualified with the product's class and
     /// instance, such as `a.size.1`.
     pub(super) fn property<'a>(&self, root: Node<'a, 'a>, key: &str) -> Option<&'a str> {
-        let property = all(root, "Property").find(|property| {
-            let of_product = |name| attribute(property.parent()?, name).filter(|it| !it.is_empty());
-            let parts = [of_product("class"), attribute(*property, "key"), of_product("instance")];
-            parts[1] == Some(key) || Vec::from_iter(parts.into_iter().flatten()).join(".") == key
-        })?;
+        let property = all(root, "Property").find(|property| has_key(*property, key))?;
         let value = all(property, "Value").filter(|value| self.includes(*value)).last();
         attribute(value.unwrap_or(property), "value")
     }
 }
 
-fn list(ids: &[impl AsRef<str>]) -> String {
+fn has_key(property: Node<'_, '_>, key: &str) -> bool {
+    let plain = attribute(property, "key");
+    if plain == Some(key) {
+        return true;
+    }
+    let of_product = |name| attribute(property.parent()?, name).filter(|it| !it.is_empty());
+    let parts = [of_product("class"), plain, of_product("instance")];
+    Vec::from_iter(parts.into_iter().flatten()).join(".") == key
+}
+
+pub(super) fn list(ids: &[impl AsRef<str>]) -> String {
     Vec::from_iter(ids.iter().map(|id| format!("`{}`", excerpt(id.as_ref())))).join(", ")
 }
 

@@ -1,9 +1,9 @@
 //! Parses an OVF descriptor. Exporters differ in their namespaces, so elements are matched by local name.
 
-use bellwether_types::text::excerpt;
 use bellwether_types::{DISKS_MAX, NICS_MAX};
 use roxmltree::{Document, Node};
 
+use super::error::DescriptorError;
 use super::hardware::NAMESPACE;
 use super::items::{Configurations, Item};
 use super::{Devices, boot};
@@ -49,8 +49,8 @@ pub(super) struct Disk {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct FileRef {
     pub href: String,
-    /// The file's size; 0 if the descriptor does not give it.
-    pub bytes: u64,
+    /// The file's size, if the descriptor gives it.
+    pub bytes: Option<u64>,
 }
 
 /// An OVF descriptor, parsed for one of the configurations that the appliance offers, such as `small` or `large`.
@@ -68,43 +68,68 @@ pub(super) struct Descriptor {
     pub warnings: Vec<String>,
 }
 
-/// Parses a descriptor. An error is a sentence without its subject, such as "is not valid XML".
-pub(super) fn parse(xml: &str, configuration: Option<&str>) -> Result<Descriptor, String> {
-    let document =
-        Document::parse(xml.trim_start()).map_err(|error| format!("is not valid XML: {error}"))?;
+/// Parses a descriptor.
+pub(super) fn parse(xml: &str, configuration: Option<&str>) -> Result<Descriptor, DescriptorError> {
+    let document = Document::parse(xml.trim_start())?;
     let root = document.root();
     let system = only_system(root)?;
     if all(root, "SecuritySection").any(|it| all(it, "EncryptedData").next().is_some()) {
-        return Err(
-            "has disks that XenCenter has encrypted; export the VM without encryption".into()
-        );
+        return Err(DescriptorError::Encrypted);
     }
     let configurations = Configurations::choose(root, configuration)?;
     let items = configurations.items(system);
     let machine = machine(system, &items)?;
     let mut drives = disk_drives(root, &items);
     if drives.len() > DISKS_MAX || machine.networks.len() > NICS_MAX {
-        return Err(format!("has more than the {DISKS_MAX} disks or {NICS_MAX} NICs of a VM"));
+        return Err(DescriptorError::TooManyDevices);
     }
     drives.sort_by_key(|drive| (controller_rank(&items, drive), drive.number("AddressOnParent")));
     // The firmware tries the first disk first. The sort is stable, so the other disks keep their order.
     drives.sort_by_key(|drive| !boot::is_boot_drive(system, drive));
-    let disks = drives.into_iter().map(|drive| disk(root, &configurations, drive));
-    let disks = disks.collect::<Result<Vec<_>, _>>()?;
-    let mut cd_drives = Vec::from_iter(of_types(&items, &[CD_DRIVE, DVD_DRIVE]));
-    cd_drives
-        .sort_by_key(|drive| matches!(drive.field("AutomaticAllocation"), Some("false" | "0")));
-    let medium = |drive: &Item<'_>| drive.medium(root);
-    let cds = cd_drives.into_iter().filter_map(medium).map(|it| file_of(root, it));
-    let cds: Vec<_> = cds.filter_map(Result::transpose).collect::<Result<_, _>>()?;
-    let used = Vec::from_iter(disks.iter().filter_map(|disk| disk.file.as_ref()).chain(&cds));
-    let images = all(root, "Disk").chain(of_types(&items, &[FLOPPY_DRIVE]).filter_map(medium));
-    let unused = images.filter_map(|it| file_of(root, it).ok()?).filter(|it| !used.contains(&it));
-    let unused = unused.map(|file| file.href).collect();
-    let files = all(root, "References").flat_map(|it| all(it, "File"));
-    let hrefs = files.filter_map(|it| attribute(it, "href")).map(str::to_owned).collect();
+    let mut disks = Vec::new();
+    for drive in drives {
+        disks.push(disk(root, &configurations, drive)?);
+    }
+    let cds = cds(root, &items)?;
+    let unused = unused_images(root, &items, &disks, &cds);
+    let mut hrefs = Vec::new();
+    for file in all(root, "References").flat_map(|it| all(it, "File")) {
+        if let Some(href) = attribute(file, "href") {
+            hrefs.push(href.to_owned());
+        }
+    }
     let warnings = boot::warnings(system, &items, !cds.is_empty());
     Ok(Descriptor { machine, configurations, disks, cds, unused, hrefs, warnings })
+}
+
+fn cds(root: Node<'_, '_>, items: &[Item<'_>]) -> Result<Vec<FileRef>, DescriptorError> {
+    let mut drives = Vec::from_iter(of_types(items, &[CD_DRIVE, DVD_DRIVE]));
+    drives.sort_by_key(|drive| matches!(drive.field("AutomaticAllocation"), Some("false" | "0")));
+    let mut cds = Vec::new();
+    for drive in drives {
+        if let Some(medium) = drive.medium(root) {
+            cds.extend(file_of(root, medium)?);
+        }
+    }
+    Ok(cds)
+}
+
+fn unused_images(
+    root: Node<'_, '_>,
+    items: &[Item<'_>],
+    disks: &[Disk],
+    cds: &[FileRef],
+) -> Vec<String> {
+    let floppies = of_types(items, &[FLOPPY_DRIVE]).filter_map(|drive| drive.medium(root));
+    let mut unused = Vec::new();
+    for image in all(root, "Disk").chain(floppies) {
+        let Ok(Some(file)) = file_of(root, image) else { continue };
+        let is_disk = disks.iter().any(|disk| disk.file.as_ref() == Some(&file));
+        if !is_disk && !cds.contains(&file) {
+            unused.push(file.href);
+        }
+    }
+    unused
 }
 
 /// The items that stand for hard disks, in the descriptor's order.
@@ -124,34 +149,27 @@ pub(super) fn disk_drives<'a, 'b>(root: Node<'_, '_>, items: &'b [Item<'a>]) -> 
     drives
 }
 
-fn only_system<'a>(root: Node<'a, 'a>) -> Result<Node<'a, 'a>, String> {
+fn only_system<'a>(root: Node<'a, 'a>) -> Result<Node<'a, 'a>, DescriptorError> {
     let is_draft = |it| attribute(it, "type").is_some_and(|kind| kind.contains("VirtualSystem"));
     match all(root, "VirtualSystem").collect::<Vec<_>>()[..] {
         [system] => Ok(system),
-        [] if all(root, "Content").any(is_draft) => Err(
-            "is in OVF 0.9, which is not supported; export the VM as OVF 1.0 or later, or import its disks with \
-             `bell disk import`"
-                .into(),
-        ),
-        [] => Err("describes no VM, so it is not the descriptor of an appliance".into()),
-        ref systems => Err(format!(
-            "describes {} VMs, but only one is supported; export each VM by itself",
-            systems.len()
-        )),
+        [] if all(root, "Content").any(is_draft) => Err(DescriptorError::DraftVersion),
+        [] => Err(DescriptorError::NoVm),
+        ref systems => Err(DescriptorError::SeveralVms(systems.len())),
     }
 }
 
-fn machine(system: Node<'_, '_>, items: &[Item<'_>]) -> Result<Machine, String> {
+fn machine(system: Node<'_, '_>, items: &[Item<'_>]) -> Result<Machine, DescriptorError> {
     let vcpus = of_types(items, &[CPU]).find_map(|item| item.field("VirtualQuantity"));
-    let memory = of_types(items, &[MEMORY]).next().ok_or("does not give the memory size")?;
+    let memory = of_types(items, &[MEMORY]).next().ok_or(DescriptorError::NoMemory)?;
     let unit = unit_bytes(memory.field("AllocationUnits").unwrap_or("MegaBytes"))?;
     let memory = memory.number("VirtualQuantity").and_then(|count| count.checked_mul(unit));
     let name = field(system, "Name").or(attribute(system, "id"));
     Ok(Machine {
         name: name.unwrap_or_default().to_owned(),
-        vcpus: vcpus.map_or(Ok(1), str::parse).map_err(|_| "has an invalid number of vCPUs")?,
+        vcpus: vcpus.map_or(Ok(1), str::parse).map_err(|_| DescriptorError::InvalidVcpus)?,
         // Guest memory comes in steps of 2 MiB.
-        memory_mib: memory.ok_or("has an invalid memory size")?.div_ceil(2 << 20) * 2,
+        memory_mib: memory.ok_or(DescriptorError::InvalidMemory)?.div_ceil(2 << 20) * 2,
         networks: of_types(items, &[NIC])
             .map(|it| it.field("Connection").unwrap_or_default().into())
             .collect(),
@@ -185,21 +203,21 @@ pub(super) fn resource<'a>(root: Node<'a, 'a>, reference: &str) -> Option<Node<'
     }
 }
 
-fn undefined(id: &str) -> String {
-    format!("refers to `{}`, which it does not define", excerpt(id))
+fn undefined(id: &str) -> DescriptorError {
+    DescriptorError::Undefined { id: id.to_owned() }
 }
 
 /// The file that has the contents of a `Disk` or `File`.
-fn file_of(root: Node<'_, '_>, resource: Node<'_, '_>) -> Result<Option<FileRef>, String> {
+fn file_of(root: Node<'_, '_>, resource: Node<'_, '_>) -> Result<Option<FileRef>, DescriptorError> {
     let is_file = resource.tag_name().name() == "File";
     let Some(id) = given(resource, if is_file { "id" } else { "fileRef" }) else { return Ok(None) };
     let file = all(root, "File").find(|it| attribute(*it, "id") == Some(id));
     let file = file.ok_or_else(|| undefined(id))?;
     if given(file, "chunkSize").is_some() {
-        return Err("has a disk that is split into chunks; export it without".into());
+        return Err(DescriptorError::ChunkedDisk);
     }
     let href = given(file, "href").ok_or_else(|| undefined(id))?.to_owned();
-    let bytes = given(file, "size").and_then(|text| text.parse().ok()).unwrap_or(0);
+    let bytes = given(file, "size").and_then(|text| text.parse().ok());
     Ok(Some(FileRef { href, bytes }))
 }
 
@@ -207,26 +225,27 @@ fn disk(
     root: Node<'_, '_>,
     configurations: &Configurations,
     drive: &Item<'_>,
-) -> Result<Disk, String> {
-    let reference = drive.field("HostResource").ok_or("has a disk drive without a disk")?;
+) -> Result<Disk, DescriptorError> {
+    let reference = drive.field("HostResource").ok_or(DescriptorError::EmptyDrive)?;
     let disk = resource(root, reference).ok_or_else(|| undefined(reference))?;
     if given(disk, "parentRef").is_some() {
-        return Err("has a disk that is based on another; export it without snapshots".into());
+        return Err(DescriptorError::DiskWithParent);
     }
     let file = file_of(root, disk)?;
     let unit = unit_bytes(given(disk, "capacityAllocationUnits").unwrap_or("byte"))?;
     let capacity = given(disk, "capacity").unwrap_or_default();
     let key = capacity.strip_prefix("${").and_then(|rest| rest.strip_suffix('}'));
-    let count = key.map_or(Some(capacity), |key| configurations.property(root, key));
+    let count = match key {
+        Some(key) => configurations.property(root, key),
+        None => Some(capacity),
+    };
     let bytes =
         count.and_then(|it| it.trim().parse::<u64>().ok()).unwrap_or(0).saturating_mul(unit);
     if bytes > BYTES_MAX || (bytes == 0 && file.is_none()) {
-        let id = excerpt(given(disk, "diskId").unwrap_or(reference));
-        return Err(match key.map(excerpt) {
-            Some(key) => format!(
-                "takes the capacity of the disk `{id}` from the property `{key}`, which has no valid value"
-            ),
-            None => format!("gives the disk `{id}` an invalid capacity"),
+        let disk = given(disk, "diskId").unwrap_or(reference).to_owned();
+        return Err(match key {
+            Some(key) => DescriptorError::InvalidCapacityProperty { disk, key: key.to_owned() },
+            None => DescriptorError::InvalidCapacity { disk },
         });
     }
     let is_vmdk = given(disk, "format").is_some_and(|url| url.contains("vmdk"));
@@ -234,7 +253,7 @@ fn disk(
 }
 
 /// The bytes in a unit like `byte * 2^20` (DSP0004), or in a unit with an older name.
-fn unit_bytes(text: &str) -> Result<u64, String> {
+fn unit_bytes(text: &str) -> Result<u64, DescriptorError> {
     let unit = text.replace(' ', "").to_ascii_lowercase();
     let bytes = match unit.trim_end_matches('s') {
         "byte" => Some(1),
@@ -246,7 +265,7 @@ fn unit_bytes(text: &str) -> Result<u64, String> {
             base.parse::<u64>().ok()?.checked_pow(exponent.parse().ok()?)
         }),
     };
-    bytes.ok_or_else(|| format!("uses the unknown unit `{}`", excerpt(text)))
+    bytes.ok_or_else(|| DescriptorError::UnknownUnit { unit: text.to_owned() })
 }
 
 pub(super) fn all<'a>(

@@ -25,7 +25,7 @@ pub fn parent(guests_group: Option<&Path>) -> Result<Directories, String> {
     let cgroups = fs::read_to_string("/proc/self/cgroup").map_err(unusable)?;
     let mounts = fs::read("/proc/self/mountinfo").map_err(unusable)?;
     let mounts = String::from_utf8_lossy(&mounts);
-    let own = |controller: &str| own_directory(&cgroups, &mounts, controller);
+    let own = |controller| own_directory(&cgroups, &mounts, Hierarchy::V1 { controller });
     if let (Some(memory), Some(pids)) = (own("memory"), own("pids")) {
         let directories = Directories { is_v2: false, memory, pids, cpu: own("cpu") };
         for directory in directories.all() {
@@ -36,7 +36,8 @@ pub fn parent(guests_group: Option<&Path>) -> Result<Directories, String> {
     }
     // Under v2, a cgroup cannot have both processes and children with limits. Only the root cgroup is exempt, so this
     // process's own cgroup is usable only if it is the root. The root is recognised by its lack of `cgroup.type`.
-    match own("").filter(|own| has_controllers(own) && !own.join("cgroup.type").exists()) {
+    let unified = own_directory(&cgroups, &mounts, Hierarchy::V2);
+    match unified.filter(|own| has_controllers(own) && !own.join("cgroup.type").exists()) {
         Some(root) => enable_controllers(&root).map_err(unusable),
         None => Err("the agent has no cgroup with the memory and pids controllers; start \
                      bellwether-guests.service, or name a delegated cgroup with --guests-group"
@@ -69,29 +70,62 @@ fn delegated(directory: &Path) -> io::Result<Directories> {
 fn enable_controllers(directory: &Path) -> io::Result<Directories> {
     write(directory, "cgroup.subtree_control", "+memory +pids")?;
     let has_cpu = write(directory, "cgroup.subtree_control", "+cpu").is_ok();
-    let path = || directory.to_owned();
-    Ok(Directories { is_v2: true, memory: path(), pids: path(), cpu: has_cpu.then(path) })
+    let cpu = if has_cpu { Some(directory.to_owned()) } else { None };
+    Ok(Directories { is_v2: true, memory: directory.to_owned(), pids: directory.to_owned(), cpu })
 }
 
-/// The directory of this process's cgroup in the v1 hierarchy of `controller`. An empty `controller` selects the v2
-/// hierarchy.
-fn own_directory(cgroups: &str, mounts: &str, controller: &str) -> Option<PathBuf> {
-    let names = |list: &str| list.split(',').any(|name| name == controller);
-    let own = cgroups.lines().find_map(|line| {
-        let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
-        names(controllers).then_some(Path::new(path))
-    })?;
-    mounts.lines().find_map(|line| {
-        let (mount, file_system) = line.split_once(" - ")?;
-        let (mut mount, mut file_system) = (mount.split(' '), file_system.split(' '));
-        let (root, mount_point) = (mount.nth(3)?, mount.next()?);
-        let is_wanted = match file_system.next()? {
-            "cgroup" => names(file_system.nth(1)?),
-            kind => kind == "cgroup2" && controller.is_empty(),
-        };
-        let below = own.strip_prefix(root).ok().filter(|_| is_wanted)?;
-        Some(Path::new(mount_point).join(below))
-    })
+#[derive(Clone, Copy)]
+enum Hierarchy {
+    V1 { controller: &'static str },
+    V2,
+}
+
+impl Hierarchy {
+    /// Whether a line of `/proc/self/cgroup` with these controllers is about this hierarchy.
+    fn has_controllers(self, controllers: &str) -> bool {
+        match self {
+            Self::V1 { controller } => controllers.split(',').any(|name| name == controller),
+            Self::V2 => controllers.is_empty(),
+        }
+    }
+
+    /// Whether a mount shows this hierarchy. `file_system` has the mount's type, source and options.
+    fn is_shown_by(self, file_system: &str) -> bool {
+        let fields: Vec<&str> = file_system.split(' ').collect();
+        match (self, &fields[..]) {
+            (Self::V1 { .. }, ["cgroup", _, options, ..]) => self.has_controllers(options),
+            (Self::V2, ["cgroup2", ..]) => true,
+            _ => false,
+        }
+    }
+}
+
+/// The directory of this process's cgroup in `hierarchy`.
+fn own_directory(cgroups: &str, mounts: &str, hierarchy: Hierarchy) -> Option<PathBuf> {
+    let own = own_path(cgroups, hierarchy)?;
+    for line in mounts.lines() {
+        let Some((mount, file_system)) = line.split_once(" - ") else { continue };
+        let fields: Vec<&str> = mount.split(' ').collect();
+        if let [_, _, _, root, mount_point, ..] = fields[..]
+            && hierarchy.is_shown_by(file_system)
+            && let Ok(below) = own.strip_prefix(root)
+        {
+            return Some(Path::new(mount_point).join(below));
+        }
+    }
+    None
+}
+
+fn own_path(cgroups: &str, hierarchy: Hierarchy) -> Option<&Path> {
+    for line in cgroups.lines() {
+        let fields: Vec<&str> = line.splitn(3, ':').collect();
+        if let [_, controllers, path] = fields[..]
+            && hierarchy.has_controllers(controllers)
+        {
+            return Some(Path::new(path));
+        }
+    }
+    None
 }
 
 #[cfg(test)]
@@ -105,10 +139,13 @@ mod tests {
                       31 1 0:4 / /sys/fs/cgroup/cpu,cpuacct rw shared:9 - cgroup cgroup rw,cpu,cpuacct\n\
                       32 1 0:5 /box /sys/fs/cgroup/memory rw - cgroup cgroup rw,memory\n\
                       33 1 0:6 / /sys/fs/cgroup/unified rw - cgroup2 cgroup2 rw\n";
-        let own = |controller: &str| own_directory(cgroups, mounts, controller);
+        let own = |controller| own_directory(cgroups, mounts, Hierarchy::V1 { controller });
         assert_eq!(own("memory"), Some("/sys/fs/cgroup/memory/agent".into()));
         assert_eq!(own("cpu"), Some("/sys/fs/cgroup/cpu,cpuacct".into()));
-        assert_eq!(own(""), Some("/sys/fs/cgroup/unified/system.slice".into()));
+        assert_eq!(
+            own_directory(cgroups, mounts, Hierarchy::V2),
+            Some("/sys/fs/cgroup/unified/system.slice".into())
+        );
         assert_eq!(own("pids"), None);
     }
 
