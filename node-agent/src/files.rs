@@ -9,6 +9,7 @@ mod streams;
 mod thin;
 mod threads;
 
+use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -199,6 +200,7 @@ impl HostFiles for FilesService {
             key_from,
             on_demand,
         } = request.into_inner();
+        let bytes_per_s = NonZeroU64::new(bytes_per_s);
         let options = volume::CreateOptions { bytes, bytes_per_s, resumable, on_demand };
         let (file, source) = (FileRef::parse(file)?, parse_optional_path(&source)?);
         let (this, (progress, reports)) = (self.clone(), streams::progress_channel());

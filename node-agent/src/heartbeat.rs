@@ -179,9 +179,9 @@ impl HeartbeatTask {
         let (problem, beats) = match &observation {
             Ok(observation) => {
                 self.taken = begun;
-                (String::new(), observation.beats.clone())
+                (None, observation.beats.clone())
             }
-            Err(fault) => (fault.clone(), Vec::new()),
+            Err(fault) => (Some(fault.clone()), Vec::new()),
         };
         self.node.session.note_access(Access { taken: self.taken, problem, beats });
         let pulse = observation

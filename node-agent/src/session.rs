@@ -50,8 +50,8 @@ struct Inner {
 pub struct Access {
     /// When the last successful heartbeat write began.
     pub taken: Stamp,
-    /// Why heartbeat writes fail; empty if they succeed.
-    pub problem: String,
+    /// Why heartbeat writes fail, if they do.
+    pub problem: Option<String>,
     /// The heartbeats of the nodes that the leader has asked this node to watch.
     pub beats: Vec<v1::Beat>,
 }
@@ -140,14 +140,14 @@ impl NodeSession {
 
     /// Whether the last storage heartbeat was written.
     pub fn reaches_storage(&self) -> bool {
-        self.inner.lock().access.as_ref().is_some_and(|access| access.problem.is_empty())
+        self.inner.lock().access.as_ref().is_some_and(|access| access.problem.is_none())
     }
 
     /// The result of the last storage heartbeat, in the form that a renewal reports.
     pub fn access(&self, fencing: Vec<v1::StorageFencing>) -> Option<v1::StorageAccess> {
         let Access { taken, problem, beats } = self.inner.lock().access.clone()?;
         let silent_ms = clock::now().since(&taken) / 1_000_000;
-        Some(v1::StorageAccess { silent_ms, problem, beats, fencing })
+        Some(v1::StorageAccess { silent_ms, problem: problem.unwrap_or_default(), beats, fencing })
     }
 
     /// When a controller last answered, and the length of the lease in milliseconds.

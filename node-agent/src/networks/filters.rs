@@ -50,17 +50,17 @@ const SIDES: [Side; 2] = [
 /// The EtherType of RARP, with which a VMM announces a migrated NIC.
 const RARP: &str = "0x8035";
 
-/// The contents of the table; empty if the node needs none.
-pub fn chains(config: &Config, has_conntrack: bool) -> String {
+/// The contents of the table; `None` if the node needs none.
+pub fn chains(config: &Config, has_conntrack: bool) -> Option<String> {
     if config.is_empty() {
-        return String::new();
+        return None;
     }
     let mut chains = overlay_chains(config);
     chains.extend(sources::chain_of(&config.filters));
     if !config.filters.is_empty() {
         chains.extend(SIDES.iter().map(|side| side.chains(config, has_conntrack)));
     }
-    chains.concat()
+    Some(chains.concat())
 }
 
 fn overlay_chains(config: &Config) -> Vec<String> {

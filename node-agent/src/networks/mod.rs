@@ -89,7 +89,7 @@ impl Networks {
         self.remove_stale(config, &links)?;
         let is_router = config.overlays.iter().any(Overlay::is_routed_here);
         let owns_forwarding = self.note_forwarding(is_router)?;
-        nft::ensure(Family::Inet, &routing::chains(config, owns_forwarding))?;
+        nft::ensure(Family::Inet, routing::chains(config, owns_forwarding).as_deref())?;
         for overlay in &config.overlays {
             let result = self.apply_overlay(config, overlay, &links);
             problems.extend(result.map_err(Error::of_network(&overlay.name)).err());
@@ -125,7 +125,7 @@ impl Networks {
         if needy.is_some() && !self.has_bridge_conntrack {
             self.has_bridge_conntrack = nft::has_bridge_conntrack();
         }
-        nft::ensure(Family::Bridge, &filters::chains(config, self.has_bridge_conntrack))?;
+        nft::ensure(Family::Bridge, filters::chains(config, self.has_bridge_conntrack).as_deref())?;
         self.is_unfiltered = false;
         match needy {
             Some(filter) if !self.has_bridge_conntrack => Err(Error::NoConntrack(filter.mac)),

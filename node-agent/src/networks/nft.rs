@@ -20,24 +20,24 @@ pub enum Family {
 ///
 /// A rule in the table holds a digest of the table's contents. That makes it cheap to check that the table is current,
 /// and was not flushed or restored from an old copy.
-pub fn ensure(family: Family, chains: &str) -> Result<(), Error> {
+pub fn ensure(family: Family, chains: Option<&str>) -> Result<(), Error> {
     let (family, what) = match family {
         Family::Inet => ("inet", "load the rules for routing"),
         Family::Bridge => ("bridge", "load the rules for NICs"),
     };
     let mut hasher = DefaultHasher::new();
-    chains.hash(&mut hasher);
+    chains.unwrap_or_default().hash(&mut hasher);
     let digest = format!("{:016x}", hasher.finish());
     let is_current = match NFT.run(what, &["list", "chain", family, TABLE, "digest"], "") {
         Ok(listed) => listed.contains(&digest),
-        Err(error) => chains.is_empty() && error.to_string().contains("No such file"),
+        Err(error) => chains.is_none() && error.to_string().contains("No such file"),
     };
     if is_current {
         return Ok(());
     }
     // Add the table first, so that the deletion succeeds even if the table was missing.
     let mut script = format!("add table {family} {TABLE}\ndelete table {family} {TABLE}\n");
-    if !chains.is_empty() {
+    if let Some(chains) = chains {
         let stamp = chain("digest", [format!("return comment \"{digest}\"")]);
         script += &format!("table {family} {TABLE} {{\n{stamp}{chains}}}\n");
     }

@@ -26,14 +26,12 @@ const ACCEPT_BRIDGED: &str =
     "meta iifkind \"bridge\" update @bridged { iif . iif } iif . oif @bridged accept";
 const BRIDGED_SET: &str = "  set bridged { type iface_index . iface_index; flags dynamic, timeout; timeout 1m; size 4096; }\n";
 
-/// The contents of the nftables table; empty if the node has no overlay. `owns_forwarding` is true if IP forwarding was
+/// The contents of the nftables table; `None` if the node has no overlay. `owns_forwarding` is true if IP forwarding was
 /// off on this host until we turned it on.
-pub fn chains(config: &Config, owns_forwarding: bool) -> String {
+pub fn chains(config: &Config, owns_forwarding: bool) -> Option<String> {
     let overlays = &config.overlays;
-    let bridges = set(overlays.iter().map(|it| format!("\"{}\"", it.bridge())));
-    let (Some(bridges), Some(subnets)) = (bridges, set(overlays.iter().map(|it| it.subnet))) else {
-        return String::new();
-    };
+    let bridges = set(overlays.iter().map(|it| format!("\"{}\"", it.bridge())))?;
+    let subnets = set(overlays.iter().map(|it| it.subnet))?;
     let mut chains = vec![BRIDGED_SET.to_owned(), outbound(config, &bridges)];
     for overlay in overlays {
         chains.extend([to_host(overlay), from_network(overlay), to_network(overlay)]);
@@ -42,7 +40,7 @@ pub fn chains(config: &Config, owns_forwarding: bool) -> String {
     if overlays.iter().any(|overlay| overlay.nat) {
         chains.extend([port_forwards(overlays, &bridges, &subnets), source_nat(overlays)]);
     }
-    chains.concat()
+    Some(chains.concat())
 }
 
 /// The rule that finds a packet's overlay by its bridge, and jumps to that overlay's chain `PREFIX_ID`. `key` is the

@@ -1,6 +1,7 @@
 //! Creates a file, empty or as a copy.
 
 use std::fs::File;
+use std::num::NonZeroU64;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -28,8 +29,8 @@ const ON_DEMAND_BYTES_MIN: u64 = 32 << 20;
 pub struct CreateOptions {
     /// The size of the new file; 0 for the size of the source.
     pub bytes: u64,
-    /// The most that is copied per second; 0 for no limit.
-    pub bytes_per_s: u64,
+    /// The most that is copied per second; `None` for no limit.
+    pub bytes_per_s: Option<NonZeroU64>,
     /// Whether an interrupted copy is resumed. If set, an existing file at the path counts as the finished copy. So the
     /// path must never be used for any other contents.
     pub resumable: bool,
@@ -248,10 +249,13 @@ pub(crate) fn copy(
     writer.set_len(source.bytes)?;
     // If the source does not report its holes, `copy_file_range` would fill them in the copy, so do not use it.
     let mut offloads = is_verbatim && !source.hides_holes()?;
-    let chunk_bytes = if source.bytes_per_s == 0 { CHUNK_BYTES } else { LIMITED_CHUNK_BYTES };
+    let chunk_bytes = if source.bytes_per_s.is_none() { CHUNK_BYTES } else { LIMITED_CHUNK_BYTES };
     source.for_each_chunk(chunk_bytes, |mut chunk| {
-        let price_us = ((chunk.end - chunk.start) * 1_000_000).checked_div(source.bytes_per_s);
-        let paid_at = Instant::now() + Duration::from_micros(price_us.unwrap_or(0));
+        let duration_us = match source.bytes_per_s {
+            Some(limit) => (chunk.end - chunk.start) * 1_000_000 / limit,
+            None => 0,
+        };
+        let paid_at = Instant::now() + Duration::from_micros(duration_us);
         if offloads {
             chunk.start = writer.offload(source, chunk.clone())?;
             offloads = chunk.is_empty();

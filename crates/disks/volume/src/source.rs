@@ -1,6 +1,7 @@
 //! Reads the data of a file or block device, and skips its holes.
 
 use std::fs::{File, Metadata};
+use std::num::NonZeroU64;
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
@@ -25,8 +26,8 @@ pub struct Source {
     pub(crate) metadata: Metadata,
     pub bytes: u64,
     pub(crate) codec: Codec,
-    /// The most that a copy reads per second; 0 for no limit.
-    pub(crate) bytes_per_s: u64,
+    /// The most that a copy reads per second; `None` for no limit.
+    pub(crate) bytes_per_s: Option<NonZeroU64>,
     /// The offset at which reading starts; earlier data is skipped.
     pub(crate) start: u64,
     /// Made at the first read, when the caller holds its locks.
@@ -59,7 +60,7 @@ impl Source {
             metadata,
             bytes,
             codec: Codec::default(),
-            bytes_per_s: 0,
+            bytes_per_s: None,
             start: 0,
             data: OnceLock::new(),
         })

@@ -17,8 +17,8 @@ pub struct SyntaxError {
     /// Line and column, from 1.
     position: Option<(usize, usize)>,
     message: String,
-    /// An excerpt of the line; empty if it is not to be shown.
-    line: String,
+    /// An excerpt of the line; `None` if it is not to be shown.
+    line: Option<String>,
 }
 
 impl SyntaxError {
@@ -34,14 +34,16 @@ impl SyntaxError {
         // Text copied from a web page can have no-break spaces, which look like spaces and are invalid.
         let line = line.unwrap_or_default().replace(NO_BREAK_SPACE, r"\u00a0");
         // Do not quote a line with a URL that may hold a password.
-        let line = if line.contains("://") && line.contains('@') { "" } else { line.trim() };
-        Self { position, message, line: excerpt(line) }
+        let may_hold_password = line.contains("://") && line.contains('@');
+        let line = line.trim();
+        let line = if may_hold_password || line.is_empty() { None } else { Some(excerpt(line)) };
+        Self { position, message, line }
     }
 
     /// Leaves out the excerpt of the line, for a file that holds secrets.
     #[must_use]
     pub fn without_line(self) -> Self {
-        Self { line: String::new(), ..self }
+        Self { line: None, ..self }
     }
 }
 
@@ -51,9 +53,9 @@ impl fmt::Display for SyntaxError {
             write!(f, "line {line}, column {column}: ")?;
         }
         f.write_str(&self.message)?;
-        match self.line.as_str() {
-            "" => Ok(()),
-            line => write!(f, "; the line is `{line}`"),
+        match &self.line {
+            None => Ok(()),
+            Some(line) => write!(f, "; the line is `{line}`"),
         }
     }
 }
