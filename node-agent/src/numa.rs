@@ -38,31 +38,17 @@ impl Numa {
     /// Binds a new VMM to the node with the most memory that no VM has taken. Threads that it starts later inherit that.
     pub fn place(&self, runtime: &RuntimeDir, home: &Home, pid: u32) -> io::Result<()> {
         let nodes = self.0.lock();
-        let Some(spec) = (nodes.len() > 1).then(|| hardware::read(home).0).flatten() else {
+        if nodes.len() < 2 {
             return Ok(());
-        };
-        let mut free = Vec::from_iter(nodes.iter().map(|node| (node, node.memory_mib)));
-        for (vm, epoch) in newest_homes(&runtime.homes())? {
-            let other = runtime.home(vm, epoch);
-            let mib = hardware::read(&other)
-                .0
-                .filter(|_| other.dir() != home.dir())
-                .map_or(0, |it| it.memory_mib);
-            let bound = fs::read_to_string(record(&other)).ok();
-            for (node, free) in &mut free {
-                let share = mib / nodes.len() as u64;
-                *free = free.saturating_sub(
-                    bound.as_ref().map_or(share, |it| mib * u64::from(*it == node.name)),
-                );
-            }
         }
-        free.retain(|(node, mib)| {
-            spec.memory_mib <= *mib && spec.vcpus.max(spec.max_vcpus) <= node.cpus.count()
-        });
+        let Some(spec) = hardware::read(home).0 else { return Ok(()) };
+        let mut free = free_memory(&nodes, runtime, home)?;
+        let vcpus = spec.vcpus.max(spec.max_vcpus);
+        free.retain(|(node, mib)| spec.memory_mib <= *mib && vcpus <= node.cpus.count());
         let Some((node, _)) = free.into_iter().max_by_key(|(_, mib)| *mib) else { return Ok(()) };
         for thread in fs::read_dir(format!("/proc/{pid}/task"))? {
-            if let Some(id) =
-                thread?.file_name().to_str().and_then(|it| Pid::from_raw(it.parse().ok()?))
+            if let Ok(id) = thread?.file_name().to_string_lossy().parse()
+                && let Some(id) = Pid::from_raw(id)
             {
                 sched_setaffinity(Some(id), &node.cpus)?;
             }
@@ -72,22 +58,58 @@ impl Numa {
     }
 }
 
+/// Each node with the memory, in MiB, that no VM other than that of `home` has taken. A VM that is not bound takes an
+/// equal share from every node.
+fn free_memory<'a>(
+    nodes: &'a [NumaNode],
+    runtime: &RuntimeDir,
+    home: &Home,
+) -> io::Result<Vec<(&'a NumaNode, u64)>> {
+    let mut free = Vec::from_iter(nodes.iter().map(|node| (node, node.memory_mib)));
+    for (vm, epoch) in newest_homes(&runtime.homes())? {
+        let other = runtime.home(vm, epoch);
+        if other.dir() == home.dir() {
+            continue;
+        }
+        let Some(spec) = hardware::read(&other).0 else { continue };
+        let bound_to = fs::read_to_string(record(&other)).ok();
+        for (node, free_mib) in &mut free {
+            let taken_mib = match &bound_to {
+                Some(name) if *name == node.name => spec.memory_mib,
+                Some(_) => 0,
+                None => spec.memory_mib / nodes.len() as u64,
+            };
+            *free_mib = free_mib.saturating_sub(taken_mib);
+        }
+    }
+    Ok(free)
+}
+
 fn record(home: &Home) -> PathBuf {
     home.dir().join("numa")
 }
 
 fn read_node(directory: &Path) -> Option<NumaNode> {
     let read = |name| fs::read_to_string(directory.join(name)).ok();
-    let (allowed, mut cpus) = (sched_getaffinity(None).ok()?, CpuSet::new());
+    let allowed = sched_getaffinity(None).ok()?;
+    let mut cpus = CpuSet::new();
     for range in read("cpulist")?.trim().split(',') {
         let (first, last) = range.split_once('-').unwrap_or((range, range));
-        let ids = first.parse().ok()?..=last.parse::<usize>().ok()?.min(CpuSet::MAX_CPU - 1);
-        ids.filter(|id| allowed.is_set(*id)).for_each(|id| cpus.set(id));
+        let first: usize = first.parse().ok()?;
+        let last: usize = last.parse().ok()?;
+        for id in first..=last.min(CpuSet::MAX_CPU - 1) {
+            if allowed.is_set(id) {
+                cpus.set(id);
+            }
+        }
     }
     let kib: u64 =
         read("meminfo")?.split_once("MemTotal:")?.1.split_whitespace().next()?.parse().ok()?;
     let name = directory.file_name()?.to_str()?.to_owned();
-    (cpus.count() > 0).then_some(NumaNode { name, cpus, memory_mib: kib >> 10 })
+    if cpus.count() == 0 {
+        return None;
+    }
+    Some(NumaNode { name, cpus, memory_mib: kib >> 10 })
 }
 
 #[cfg(test)]

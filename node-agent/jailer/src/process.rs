@@ -58,28 +58,33 @@ fn run(agent: &UnixStream) -> io::Result<ExitStatus> {
     let uid = UID_BASE + std::process::id();
     let tpm = Arc::new(TpmService::new(uid, plan.group.clone(), plan.limits_log));
     let server = server(&plan, is_runner)?.with(Service::Tpm, Arc::clone(&tpm));
-    let (server, root) = (Arc::new(server), ours.try_clone()?);
+    let server = Arc::new(server);
+    let root = ours.try_clone()?;
     thread::Builder::new().name("broker".into()).spawn(move || server.run(&root))?;
     let mut command = Command::new(&plan.program);
     pass_socket(command.args(&plan.arguments), theirs);
-    let log = plan.limits_log.then(|| Copier::start(&mut command)).transpose()?;
+    let log = if plan.limits_log { Some(Copier::start(&mut command)?) } else { None };
     // Prefer to spawn the child directly into its cgroup. If that cannot be set up, ignore the error: the child is then
     // added after the spawn, and that step reports any problem.
-    let joins =
-        |group: &&bellwether_jail::Group| group.join_at_spawn(&mut command).unwrap_or(false);
-    let has_joined = plan.group.as_ref().filter(joins).is_some();
-    let to_add = plan.group.as_ref().filter(|_| !has_joined);
+    let to_add = match &plan.group {
+        Some(group) if !group.join_at_spawn(&mut command).unwrap_or(false) => Some(group),
+        _ => None,
+    };
     let failure = Mutex::new(None);
     let admit = |host_pid| {
         // The child waits for the `Confinement` message, so it does nothing before it is in its cgroup.
-        let admitted = (to_add.map_or(Ok(()), |group| group.add(host_pid)))
-            .and_then(|()| Confinement { uid, host_pid, is_runner }.send(&ours));
+        let added = match to_add {
+            Some(group) => group.add(host_pid),
+            None => Ok(()),
+        };
+        let admitted = added.and_then(|()| Confinement { uid, host_pid, is_runner }.send(&ours));
         match admitted {
             Ok(()) => report(agent, Ok(host_pid)),
             Err(error) => {
                 *failure.lock() = Some(error);
-                let pid = Pid::from_raw(host_pid.cast_signed());
-                let _has_exited = pid.map(|pid| kill_process(pid, Signal::KILL));
+                if let Some(pid) = Pid::from_raw(host_pid.cast_signed()) {
+                    let _has_exited = kill_process(pid, Signal::KILL);
+                }
             }
         }
     };

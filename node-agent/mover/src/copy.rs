@@ -12,21 +12,28 @@ use crate::link::Link;
 pub fn run(target: &Catalog, job: &v1::CopyJob, link: &Link) -> Result<v1::BackupProgress> {
     let (source, _) = Catalog::open(&job.source.clone().unwrap_or_default())?;
     let selection = job.selection.clone().unwrap_or_default();
-    let (listing, mut present) = (source.repository.list()?, target.repository.list()?.backups);
+    let listing = source.repository.list()?;
+    let mut present = target.repository.list()?.backups;
     present.retain(|it| !selection.damaged.contains(&it.id));
     let originals = BTreeMap::from_iter(listing.backups.iter().map(|it| (&it.id, it)));
     let missing = missing(&listing.backups, &present, &selection)?;
-    let sizes = missing.iter().flat_map(|it| &it.files).map(|it| it.bytes);
-    let total_bytes = sizes.fold(0, u64::saturating_add);
-    let (mut damaged, first_copy) = (listing.unreadable.clone(), present.len());
+    let mut total_bytes = 0_u64;
+    for file in missing.iter().flat_map(|it| &it.files) {
+        total_bytes = total_bytes.saturating_add(file.bytes);
+    }
+    let mut damaged = listing.unreadable.clone();
+    let first_copy = present.len();
     for backup in &missing {
         link.check()?;
         link.meter.begin(format!("copying {} to {}", backup.vm, target.name), total_bytes);
-        let of_vm = present.iter().filter(|it| it.vm_id == backup.vm_id);
-        let shared = of_vm.filter_map(|it| Some((*originals.get(&it.source_id)?, it)));
-        let nearest = shared.min_by_key(|(it, _)| it.order().abs_diff(backup.order()));
-        let from = (&source.repository, backup);
-        match target.repository.copy(from, nearest, job.bytes_per_s, &link.meter.counted) {
+        let nearest = nearest_copied(backup, &originals, &present);
+        match target.repository.copy(
+            &source.repository,
+            backup,
+            nearest,
+            job.bytes_per_s,
+            &link.meter.counted,
+        ) {
             Ok((writer, manifest)) => {
                 // After a change of leader, another mover may be copying the same backup.
                 link.check()?;
@@ -56,23 +63,47 @@ pub fn run(target: &Catalog, job: &v1::CopyJob, link: &Link) -> Result<v1::Backu
     Ok(v1::BackupProgress { damaged, ..target.result(&present[first_copy..], Vec::new()) })
 }
 
+/// Among the VM's backups that both repositories have, the one nearest to `backup`: its original, and its copy.
+fn nearest_copied<'a>(
+    backup: &Manifest,
+    originals: &BTreeMap<&String, &'a Manifest>,
+    present: &'a [Manifest],
+) -> Option<(&'a Manifest, &'a Manifest)> {
+    let mut copied = Vec::new();
+    for copy in present {
+        if copy.vm_id == backup.vm_id
+            && let Some(original) = originals.get(&copy.source_id)
+        {
+            copied.push((*original, copy));
+        }
+    }
+    copied.into_iter().min_by_key(|(original, _)| original.order().abs_diff(backup.order()))
+}
+
 /// The backups to copy, the oldest first.
 fn missing(
     originals: &[Manifest],
     present: &[Manifest],
     selection: &v1::PruneJob,
 ) -> Result<Vec<Manifest>> {
-    let known =
-        BTreeSet::from_iter(present.iter().flat_map(|it| [&*it.id, &it.copy_of, &it.source_id]));
+    let mut known = BTreeSet::new();
+    for backup in present {
+        known.extend([&*backup.id, &backup.copy_of, &backup.source_id]);
+    }
     let mut claims = BTreeMap::<_, usize>::new();
-    originals.iter().for_each(|it| *claims.entry(it.origin()).or_default() += 1);
+    for backup in originals {
+        *claims.entry(backup.origin()).or_default() += 1;
+    }
     // Of several backups with one origin, one is damaged or forged, so none stands for the others.
     let is_new = |it: &Manifest| {
         !known.contains(if claims.get(it.origin()) == Some(&1) { it.origin() } else { &it.id })
     };
-    let new = originals.iter().filter(|it| is_new(it));
-    let mut all =
-        Vec::from_iter(new.chain(present).filter(|it| is_selected(it, selection)).cloned());
+    let mut all = Vec::new();
+    for backup in originals.iter().filter(|it| is_new(it)).chain(present) {
+        if is_selected(backup, selection) {
+            all.push(backup.clone());
+        }
+    }
     // Otherwise each run would copy again what the target's retention has deleted.
     let unwanted = BTreeSet::from_iter(expired(&all, selection)?.into_iter().map(|it| it.id));
     all.retain(|it| is_new(it) && !unwanted.contains(&it.id));

@@ -37,7 +37,8 @@ pub fn run(catalog: &Catalog, job: &v1::RestoreJob, link: &Link) -> Result<v1::B
     let mut files = Vec::new();
     for wanted in &job.targets {
         let reader = catalog.repository.reader(backup.file(&wanted.name)?)?;
-        let (target, on_demand) = (target(wanted.file.as_ref())?, wanted.on_demand);
+        let target = target(wanted.file.as_ref())?;
+        let on_demand = wanted.on_demand;
         let is_resumable = wanted.resumable && !on_demand;
         // The data that an earlier attempt has stored needs no more space.
         let surveyed_bytes = if is_resumable { resume_offset(&target)? } else { 0 };
@@ -55,7 +56,9 @@ pub fn run(catalog: &Catalog, job: &v1::RestoreJob, link: &Link) -> Result<v1::B
         passed.clone()?;
         link.check()
     };
-    files.into_iter().try_for_each(|file| file.write(link, proceed))?;
+    for file in files {
+        file.write(link, proceed)?;
+    }
     Ok(catalog.result(&[backup], Vec::new()))
 }
 
@@ -72,7 +75,10 @@ fn check_space(files: &[Planned]) -> Result<()> {
         let bytes: u64 = file.data.iter().map(|range| range.end - range.start).sum();
         *needed.entry(file.target.storage()).or_default() += bytes;
     }
-    Ok(needed.into_iter().try_for_each(|(storage, bytes)| require_space(storage, bytes))?)
+    for (storage, bytes) in needed {
+        require_space(storage, bytes)?;
+    }
+    Ok(())
 }
 
 impl Planned {
@@ -131,9 +137,12 @@ impl Planned {
         let bytes = self.reader.bytes();
         let file = Restored::create(self.target, bytes)?;
         file.write(0, &self.reader.read_at(0, CHUNK_BYTES)?)?;
-        let all = self.data.into_iter().chain(std::iter::once(self.surveyed_bytes..bytes));
-        let missing =
-            Vec::from_iter(all.map(|it| it.start.max(CHUNK)..it.end).filter(|it| !it.is_empty()));
+        let mut missing = self.data;
+        missing.push(self.surveyed_bytes..bytes);
+        for range in &mut missing {
+            range.start = range.start.max(CHUNK);
+        }
+        missing.retain(|range| !range.is_empty());
         proceed()?;
         Ok(file.commit(&missing)?)
     }

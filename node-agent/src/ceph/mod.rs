@@ -50,7 +50,10 @@ struct Client {
 enum UnusableMount {
     #[error(transparent)]
     Refused(#[from] MountError),
-    #[error("cannot read {name} of `{}` ({source}); check the mount, which needs Linux 5.11 or ceph-fuse 16", path.display())]
+    #[error(
+        "cannot read {name} of `{}` ({source}); check the mount, which needs Linux 5.11 or ceph-fuse 16",
+        path.display()
+    )]
     Attribute { path: PathBuf, name: &'static str, source: rustix::io::Errno },
     #[error("`{}` has the unknown client ID {name:?}", path.display())]
     UnknownClient { path: PathBuf, name: String },

@@ -23,7 +23,7 @@ const fn default_timeout_s() -> u64 {
     TIMEOUT_S
 }
 
-/// What is wrong with `commands` or `reboot_command`.
+/// An invalid value in `commands` or `reboot_command`.
 #[derive(PartialEq, Eq, Debug, thiserror::Error)]
 pub enum InvalidCommand {
     #[error("`{setting}` must list a program and its arguments, without NUL characters")]

@@ -18,6 +18,14 @@ struct Port {
     vlans: Vec<VlanRange>,
 }
 
+impl Port {
+    fn carries(&self, vlan: u32) -> bool {
+        self.vlans
+            .iter()
+            .any(|range| (range.vlan..=range.last.unwrap_or(range.vlan)).contains(&vlan))
+    }
+}
+
 #[derive(Deserialize)]
 struct VlanRange {
     vlan: u32,
@@ -37,11 +45,17 @@ pub fn firewall_problems<'a>(
     let links = Links::read()?;
     let bridges: Vec<&str> = bridges.into_iter().filter(|it| links.contains(it)).collect();
     let mut problems = Vec::new();
-    for chain in list("chains", "chain")?.iter().filter(|chain| drops_forwarded(chain)) {
+    for chain in list("chains", "chain")? {
+        if !drops_forwarded(&chain) {
+            continue;
+        }
         let [family, table, name] =
             ["family", "table", "name"].map(|key| chain[key].as_str().unwrap_or_default());
         let rules = list(&format!("table {family} {table}"), "rule")?;
-        for bridge in bridges.iter().filter(|it| !rules.iter().any(|rule| accepts(rule, it))) {
+        for bridge in &bridges {
+            if rules.iter().any(|rule| accepts(rule, bridge)) {
+                continue;
+            }
             problems.push(format!(
                 "the host's firewall drops the traffic of the VMs on bridge {bridge}: br_netfilter is loaded, and \
                  the chain `{family} {table} {name}` has the policy drop, as Docker sets it. Accept that traffic \
@@ -73,18 +87,30 @@ fn drops_forwarded(chain: &Value) -> bool {
 /// Whether an nftables rule accepts either the packets from this bridge or all bridged frames. The rule's other
 /// conditions are ignored.
 fn accepts(rule: &Value, bridge: &str) -> bool {
-    let is_bridge = |name: &Value| {
-        let name = name.as_str().unwrap_or_default();
-        name == bridge || name.strip_suffix('*').is_some_and(|prefix| bridge.starts_with(prefix))
-    };
-    let selects_bridge = |statement: &Value| {
-        let test = &statement["match"];
-        let is_input = matches!(test["left"]["meta"]["key"].as_str(), Some("iifname" | "iif"));
-        let is_named = is_bridge(&test["right"]) || items(&test["right"]["set"]).any(is_bridge);
-        (is_input && test["op"] == "==" && is_named) || statement["xt"]["name"] == "physdev"
-    };
     items(&rule["expr"]).any(|statement| statement.get("accept").is_some())
-        && items(&rule["expr"]).any(selects_bridge)
+        && items(&rule["expr"]).any(|statement| selects_bridge(statement, bridge))
+}
+
+fn selects_bridge(statement: &Value, bridge: &str) -> bool {
+    if statement["xt"]["name"] == "physdev" {
+        return true;
+    }
+    let test = &statement["match"];
+    let is_input = matches!(test["left"]["meta"]["key"].as_str(), Some("iifname" | "iif"));
+    if !is_input || test["op"] != "==" {
+        return false;
+    }
+    names_bridge(&test["right"], bridge)
+        || items(&test["right"]["set"]).any(|name| names_bridge(name, bridge))
+}
+
+/// Whether an interface name of nftables, which may end with a wildcard, matches the bridge.
+fn names_bridge(name: &Value, bridge: &str) -> bool {
+    let name = name.as_str().unwrap_or_default();
+    match name.strip_suffix('*') {
+        Some(prefix) => bridge.starts_with(prefix),
+        None => name == bridge,
+    }
 }
 
 /// For each bridge, reports the wanted VLANs that none of the bridge's uplinks carries. Each problem is a sentence with
@@ -93,21 +119,26 @@ pub fn vlan_problems(wanted: &BTreeMap<String, BTreeSet<u32>>) -> Result<Vec<Str
     if wanted.values().all(BTreeSet::is_empty) {
         return Ok(Vec::new());
     }
-    let (links, ports): (_, Vec<Port>) =
-        (Links::read()?, BRIDGE.query("list the VLANs", "vlan show")?);
+    let links = Links::read()?;
+    let ports: Vec<Port> = BRIDGE.query("list the VLANs", "vlan show")?;
     let mut problems = Vec::new();
-    for (bridge, vlans) in wanted.iter().filter(|(bridge, _)| links.contains(bridge)) {
+    for (bridge, vlans) in wanted {
+        if !links.contains(bridge) {
+            continue;
+        }
         let uplinks = links.uplinks(bridge);
-        problems.extend(vlans.iter().filter_map(|it| vlan_problem(bridge, *it, &uplinks, &ports)));
+        for vlan in vlans {
+            problems.extend(vlan_problem(bridge, *vlan, &uplinks, &ports));
+        }
     }
     Ok(problems)
 }
 
 fn vlan_problem(bridge: &str, vlan: u32, uplinks: &[&str], ports: &[Port]) -> Option<String> {
-    let of_uplinks = ports.iter().filter(|port| uplinks.contains(&port.ifname.as_str()));
-    let mut ranges = of_uplinks.flat_map(|port| &port.vlans);
-    if ranges.any(|range| (range.vlan..=range.last.unwrap_or(range.vlan)).contains(&vlan)) {
-        return None;
+    for port in ports {
+        if uplinks.contains(&port.ifname.as_str()) && port.carries(vlan) {
+            return None;
+        }
     }
     let remedy = match uplinks {
         [] => "add a NIC of the host to the bridge".to_owned(),

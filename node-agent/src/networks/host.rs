@@ -25,7 +25,10 @@ pub fn link_mtu(address: IpAddr) -> Option<u32> {
     let interfaces = if_addrs::get_if_addrs().ok()?;
     let label = &interfaces.iter().find(|interface| interface.ip() == address)?.name;
     // An address may have a label such as `eth0:1`.
-    let name = label.split(':').next().filter(|name| *name != "lo")?;
+    let name = label.split(':').next()?;
+    if name == "lo" {
+        return None;
+    }
     fs::read_to_string(format!("/sys/class/net/{name}/mtu")).ok()?.trim().parse().ok()
 }
 
@@ -39,9 +42,12 @@ pub fn routes() -> Vec<Cidr> {
 fn route(line: &str) -> Option<Cidr> {
     let fields: Vec<&str> = line.split_whitespace().collect();
     let number = |index: usize| u32::from_str_radix(fields.get(index)?, 16).ok();
-    let (base, prefix) = (Ipv4Addr::from(number(1)?.to_ne_bytes()), number(7)?.count_ones());
-    let is_overlay = bellwether_types::network::is_overlay_bridge(fields[0]);
-    format!("{base}/{prefix}").parse().ok().filter(|_| prefix >= ROUTE_PREFIX_MIN && !is_overlay)
+    let base = Ipv4Addr::from(number(1)?.to_ne_bytes());
+    let prefix = number(7)?.count_ones();
+    if prefix < ROUTE_PREFIX_MIN || bellwether_types::network::is_overlay_bridge(fields[0]) {
+        return None;
+    }
+    format!("{base}/{prefix}").parse().ok()
 }
 
 /// Whether a sysctl below `/proc/sys/net` exists and is on.

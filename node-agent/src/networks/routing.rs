@@ -26,8 +26,8 @@ const ACCEPT_BRIDGED: &str =
     "meta iifkind \"bridge\" update @bridged { iif . iif } iif . oif @bridged accept";
 const BRIDGED_SET: &str = "  set bridged { type iface_index . iface_index; flags dynamic, timeout; timeout 1m; size 4096; }\n";
 
-/// The contents of the nftables table; `None` if the node has no overlay. `owns_forwarding` is true if IP forwarding was
-/// off on this host until we turned it on.
+/// The contents of the nftables table; `None` if the node has no overlay. `owns_forwarding` is true if IP forwarding
+/// was off on this host until we turned it on.
 pub fn chains(config: &Config, owns_forwarding: bool) -> Option<String> {
     let overlays = &config.overlays;
     let bridges = set(overlays.iter().map(|it| format!("\"{}\"", it.bridge())))?;

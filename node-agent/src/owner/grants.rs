@@ -48,10 +48,11 @@ impl TryFrom<v1::Devices> for Devices {
 /// Fails if any of `paths` is one of the cluster's own files. Call this before a running VMM opens them as disks,
 /// whether or not the VMM is jailed.
 pub(super) async fn check_disks(host: &VmHost, paths: Vec<PathBuf>) -> Result<(), Failure> {
-    let storage = host.node.session.storage().ok_or_else(|| {
-        Failure::failed(Code::Unavailable, "the node has not registered yet; retry".to_owned())
-    })?;
-    let (own, root) = (host.node.own_files.clone(), storage.clone());
+    let Some(storage) = host.node.session.storage() else {
+        return Err(Failure::failed(Code::Unavailable, "the node has not registered yet; retry"));
+    };
+    let own = host.node.own_files.clone();
+    let root = storage.clone();
     let check = move || Ok(paths.iter().try_for_each(|path| own.check("disk", path, &root)));
     let checked = on_storage(&storage, check).await?;
     checked.map_err(|problem| Failure::failed(Code::FailedPrecondition, problem.to_string()))
@@ -61,15 +62,21 @@ pub(super) async fn check_disks(host: &VmHost, paths: Vec<PathBuf>) -> Result<()
 pub(super) async fn give_keys(host: &VmHost, disks: &[DiskSpec]) -> Result<(), Failure> {
     let refused = |text| Failure::failed(Code::FailedPrecondition, text);
     for disk in disks.iter().filter(|disk| is_encrypted(&disk.path)) {
-        let (keys, path) = (host.node.keys.clone(), disk.path.clone());
+        let keys = host.node.keys.clone();
+        let path = disk.path.clone();
         let loaded = on_storage(&disk.path, move || Ok(keys.load(&path))).await?;
         let Some(key) = loaded.map_err(|error| refused(error.to_string()))? else { continue };
         let mut request = tonic::Request::new(v1::DiskKey { key: key.passphrase() });
         request.set_timeout(host.node.allow(KEY_TIMEOUT));
-        host.connection()?.keys_client().add_key(request).await.map_err(|status| refused(match status.code() {
-tonic::Code::Unimplemented => "its VMM has an earlier release, without encryption; migrate or restart the VM first".into(),
-_ => format!("give the VMM a disk's key: {}; try again", status.message()),
-}))?;
+        let added = host.connection()?.keys_client().add_key(request).await;
+        if let Err(status) = added {
+            if status.code() == tonic::Code::Unimplemented {
+                let text = "its VMM has an earlier release, without encryption; migrate or restart the VM first";
+                return Err(refused(text.to_owned()));
+            }
+            let text = format!("give the VMM a disk's key: {}; try again", status.message());
+            return Err(refused(text));
+        }
     }
     Ok(())
 }
@@ -119,7 +126,11 @@ pub(super) fn set_peer(host: &VmHost, peer: Option<SocketAddr>) -> Result<(), Fa
 
 /// Withdraws the VMM's permission to connect to `peer`, unless a later migration has already set another destination.
 pub(super) fn withdraw_peer(host: &VmHost, peer: SocketAddr) -> Result<(), Failure> {
-    update(host, |grants| grants.peer = grants.peer.filter(|granted| *granted != peer))
+    update(host, |grants| {
+        if grants.peer == Some(peer) {
+            grants.peer = None;
+        }
+    })
 }
 
 /// Grants the devices of a hotplug. Devices that are to be removed stay granted, because the guest may not release
@@ -160,13 +171,14 @@ async fn unless_hung(
     target: &str,
     check: impl Future<Output = Result<(), Failure>>,
 ) -> Result<(), Failure> {
-    tokio::time::timeout(timeout, check).await.unwrap_or_else(|_| {
-        let text = format!(
-            "cannot examine `{target}`: a storage has not answered for {} s; check its mount on this node",
-            timeout.as_secs()
-        );
-        Err(Failure::failed(Code::FailedPrecondition, text))
-    })
+    if let Ok(checked) = tokio::time::timeout(timeout, check).await {
+        return checked;
+    }
+    let text = format!(
+        "cannot examine `{target}`: a storage has not answered for {} s; check its mount on this node",
+        timeout.as_secs()
+    );
+    Err(Failure::failed(Code::FailedPrecondition, text))
 }
 
 /// Called after a disk move has switched to its target or was aborted. Withdraws the grant for whichever file is no
@@ -209,8 +221,10 @@ fn withdraw(grants: &mut Grants, has: &v1::PlugReply) {
 
 /// Changes the grants file. Does nothing for a VMM that is not jailed.
 fn update(host: &VmHost, change: impl FnOnce(&mut Grants)) -> Result<(), Failure> {
-    let home = host.body.as_ref().map(Body::home).filter(|home| home.is_jailed());
-    let Some(home) = home else { return Ok(()) };
+    let Some(home) = host.body.as_ref().map(Body::home) else { return Ok(()) };
+    if !home.is_jailed() {
+        return Ok(());
+    }
     let before = Grants::load(&home.grants()).map_err(unwritable)?;
     let mut grants = before.clone();
     change(&mut grants);
@@ -226,7 +240,8 @@ fn follow_disks(grants: &mut Grants, old: &[DiskGrant], home: &Path) {
     let Some(runner) = &grants.runner else { return };
     let Some(storage) = runner.claim.parent().and_then(Path::parent) else { return };
     let files = |disks: &[DiskGrant]| vmm_files(storage, home, runner.vm_id, disks, &[]);
-    let (old, new) = (files(old), files(&grants.disks));
+    let old = files(old);
+    let new = files(&grants.disks);
     grants.files.retain(|file| !old.contains(file));
     grants.files.extend(new);
 }

@@ -37,7 +37,8 @@ fn load(home: &Home) -> Option<Record> {
 /// Writes the record. Like the other files of an incarnation, it is not synced. Errors are not returned, because they
 /// must not fail the command.
 fn save(home: &Home, record: &Record) {
-    let (path, scratch) = (path(home), home.dir().join(".hardware.pb.tmp"));
+    let path = path(home);
+    let scratch = home.dir().join(".hardware.pb.tmp");
     if let Err(error) = replace_with(&path, &scratch, 0o666, &record.encode_to_vec()) {
         tracing::warn!(path = %path.display(), %error, "cannot record the VM's hardware");
         // Remove the previous hardware record, because a missing record is safer than an outdated one.
@@ -53,7 +54,10 @@ fn edit(home: &Home, change: impl FnOnce(&mut v1::VmSpec, &mut v1::Devices)) {
 
 /// Returns the VM's specification and, if a disk move is in progress, the last command that was sent for that move.
 pub fn read(home: &Home) -> (Option<v1::VmSpec>, Option<v1::MirrorDiskRequest>) {
-    load(home).map_or((None, None), |record| (record.spec, record.moving))
+    match load(home) {
+        Some(record) => (record.spec, record.moving),
+        None => (None, None),
+    }
 }
 
 pub fn note_start(home: &Home, spec: &Spec, disks: &[DiskSpec], nics: &[NicSpec]) {
@@ -75,13 +79,20 @@ pub fn note_plugged(home: &Home, vm: VmId, wanted: Option<&v1::Devices>, has: &v
             offered.clone_from(wanted);
         }
         let disks = [std::mem::take(&mut spec.disks), offered.disks.clone()].concat();
-        let disk = |path: &String| disks.iter().find(|disk| disk.path == *path).cloned();
-        spec.disks = has.disks.iter().filter_map(disk).collect();
-        let known: Vec<_> = by_mac(vm, &spec.nics).chain(by_mac(vm, &offered.nics)).collect();
-        let is_first = |(at, (mac, _)): &(usize, &(String, v1::Nic))| {
-            has.nics.contains(mac) && known.iter().position(|it| it.0 == *mac) == Some(*at)
-        };
-        spec.nics = known.iter().enumerate().filter(is_first).map(|it| it.1.1.clone()).collect();
+        for path in &has.disks {
+            if let Some(disk) = disks.iter().find(|disk| disk.path == *path) {
+                spec.disks.push(disk.clone());
+            }
+        }
+        let mut macs = Vec::new();
+        let mut nics = Vec::new();
+        for (mac, nic) in by_mac(vm, &spec.nics).chain(by_mac(vm, &offered.nics)) {
+            if has.nics.contains(&mac) && !macs.contains(&mac) {
+                macs.push(mac);
+                nics.push(nic);
+            }
+        }
+        spec.nics = nics;
     });
 }
 
@@ -104,13 +115,18 @@ pub fn note_moved(home: &Home, request: &v1::MirrorDiskRequest) {
         return;
     }
     let Some(mut record) = load(home) else { return };
-    if request.verb() == Verb::Switch {
-        let disks = record.spec.iter_mut().flat_map(|it| &mut it.disks);
-        for disk in disks.filter(|disk| disk.path == request.from) {
-            disk.path.clone_from(&request.to);
+    if request.verb() == Verb::Switch
+        && let Some(spec) = &mut record.spec
+    {
+        for disk in &mut spec.disks {
+            if disk.path == request.from {
+                disk.path.clone_from(&request.to);
+            }
         }
     }
-    record.moving = record.moving.filter(|it| it.to != request.to);
+    if record.moving.as_ref().is_some_and(|it| it.to == request.to) {
+        record.moving = None;
+    }
     save(home, &record);
 }
 

@@ -17,21 +17,22 @@ use crate::storage::StorageError;
 /// Stores the storage's new path in `dir`.
 pub fn mark(dir: &Path, to: &Path) -> Result<(), VolumeError> {
     let path = dir.join(MOVED_TO);
-    write_atomic(&path, to.as_os_str().as_encoded_bytes(), 0o644)
-        // A storage is often moved because it is full. An empty file still fits.
-        .or_else(|_| File::create(&path).and_then(|_| sync_parent(&path)))
-        .or_else(|error| {
-            // A storage that has failed to read-only must still move. No recovery can write its notice there.
-            if error.kind() != ErrorKind::ReadOnlyFilesystem {
-                return Err(error);
-            }
+    if write_atomic(&path, to.as_os_str().as_encoded_bytes(), 0o644).is_ok() {
+        return Ok(());
+    }
+    // A storage is often moved because it is full. An empty file still fits.
+    match File::create(&path).and_then(|_| sync_parent(&path)) {
+        Ok(()) => Ok(()),
+        // A storage that has failed to read-only must still move. No recovery can write its notice there.
+        Err(error) if error.kind() == ErrorKind::ReadOnlyFilesystem => {
             tracing::warn!(
                 path = %dir.display(),
                 "cannot mark the read-only storage as moved; if it is repaired, do not use it for a recovery"
             );
             Ok(())
-        })
-        .map_err(|source| VolumeError::Io { operation: "write", path, source })
+        }
+        Err(source) => Err(VolumeError::Io { operation: "write", path, source }),
+    }
 }
 
 /// Removes the mark of a move to `to`, which was given up.
@@ -39,8 +40,11 @@ pub fn unmark(dir: &Path, to: &Path) -> Result<(), VolumeError> {
     let path = dir.join(MOVED_TO);
     match std::fs::read(&path) {
         Ok(named) if named.is_empty() || named == to.as_os_str().as_encoded_bytes() => {
-            let removed = std::fs::remove_file(&path).and_then(|()| sync_parent(&path));
-            removed.map_err(|source| VolumeError::Io { operation: "remove", path, source })
+            remove_durably(&path).map_err(|source| VolumeError::Io {
+                operation: "remove",
+                path,
+                source,
+            })
         }
         _ => Ok(()),
     }
@@ -58,12 +62,22 @@ pub fn check_mark(dir: &Path, remove: Option<&str>) -> Result<Option<String>, St
     if remove != Some(version.as_str()) {
         return Ok(Some(version));
     }
-    let removed = std::fs::remove_file(&path).and_then(|()| sync_parent(&path));
-    removed.map(|()| None).map_err(|source| StorageError::Io { operation: "remove", path, source })
+    remove_durably(&path).map_err(|source| StorageError::Io {
+        operation: "remove",
+        path,
+        source,
+    })?;
+    Ok(None)
+}
+
+fn remove_durably(path: &Path) -> std::io::Result<()> {
+    std::fs::remove_file(path)?;
+    sync_parent(path)
 }
 
 pub fn new_path(dir: &Path) -> Option<PathBuf> {
-    std::fs::read_to_string(dir.join(MOVED_TO)).ok().filter(|it| !it.is_empty()).map(PathBuf::from)
+    let text = std::fs::read_to_string(dir.join(MOVED_TO)).ok()?;
+    if text.is_empty() { None } else { Some(text.into()) }
 }
 
 /// Refuses an old directory. Its disks are out of date, and its claims do not show what runs.

@@ -30,7 +30,8 @@ pub async fn identify(request: v1::IdentifyDisksRequest) -> Result<v1::IdentifyD
 }
 
 pub async fn accept(request: v1::AcceptSavedDiskRequest, cluster: ClusterId) -> Result<(), Status> {
-    let (root, disk) = (PathBuf::from(request.storage), PathBuf::from(request.path));
+    let root = PathBuf::from(request.storage);
+    let disk = PathBuf::from(request.path);
     let state_file = wire::state_file(request.file)?.path;
     if state_file.parent() != Some(&storage::state_dir(&root)) {
         return Err(Status::invalid_argument(

@@ -22,13 +22,16 @@ const EXT_FEATURE_64BIT: u64 = 0x80;
 ///
 /// The backup GPT at the end of a disk does not count, because images are often cut after their last partition.
 pub fn described_bytes(start: &[u8]) -> Option<u64> {
-    let sectors = last_sector_of_gpt(start).map(|last| last.saturating_add(1));
-    let sectors = sectors.or_else(|| sectors_of_mbr(start));
-    let partitioned = sectors.map(|sectors| sectors.saturating_mul(SECTOR_BYTES));
-    bytes_of_iso(start)
-        .or(partitioned)
-        .or_else(|| bytes_of_ext(start))
-        .or_else(|| bytes_of_xfs(start))
+    if let Some(bytes) = bytes_of_iso(start) {
+        return Some(bytes);
+    }
+    if let Some(last) = last_sector_of_gpt(start) {
+        return Some(last.saturating_add(1).saturating_mul(SECTOR_BYTES));
+    }
+    if let Some(sectors) = sectors_of_mbr(start) {
+        return Some(sectors.saturating_mul(SECTOR_BYTES));
+    }
+    bytes_of_ext(start).or_else(|| bytes_of_xfs(start))
 }
 
 /// Whether the file begins like an ISO 9660 or a UDF file system, as a CD drive requires.
@@ -40,31 +43,56 @@ pub fn is_cd(file: &File) -> bool {
 
 fn sectors_of_mbr(start: &[u8]) -> Option<u64> {
     let entries = start.get(MBR_ENTRIES)?.chunks(16);
-    // A file system's boot sector has the same signature as an MBR, but code or text in place of the boot flags.
-    let is_table = start[MBR_ENTRIES.end..].starts_with(&[0x55, 0xaa])
-        && entries.clone().all(|entry| matches!(entry[0], 0 | 0x80));
-    let used = entries.filter(|entry| is_table && !matches!(entry[4], 0 | MBR_TYPE_GPT));
-    used.filter_map(|entry| Some(number(entry, 8, 4)? + number(entry, 12, 4)?)).max()
+    if !start[MBR_ENTRIES.end..].starts_with(&[0x55, 0xaa]) {
+        return None;
+    }
+    let mut end = None;
+    for entry in entries {
+        // A file system's boot sector has the same signature as an MBR, but code or text in place of the boot flags.
+        if !matches!(entry[0], 0 | 0x80) {
+            return None;
+        }
+        if !matches!(entry[4], 0 | MBR_TYPE_GPT) {
+            end = end.max(Some(number(entry, 8, 4)? + number(entry, 12, 4)?));
+        }
+    }
+    end
 }
 
 fn last_sector_of_gpt(start: &[u8]) -> Option<u64> {
-    let header = start.get(GPT_HEADER..).filter(|header| header.starts_with(b"EFI PART"))?;
+    let header = start.get(GPT_HEADER..)?;
+    if !header.starts_with(b"EFI PART") {
+        return None;
+    }
     // Without the protective MBR entry, the GPT header is a remnant of an earlier partition table.
-    start[MBR_ENTRIES].chunks(16).find(|entry| entry[4] == MBR_TYPE_GPT)?;
+    if !start[MBR_ENTRIES].chunks(16).any(|entry| entry[4] == MBR_TYPE_GPT) {
+        return None;
+    }
     let table = usize::try_from(number(header, 72, 8)?.checked_mul(SECTOR_BYTES)?).ok()?;
-    let (count, entry_bytes) = (number(header, 80, 4)?, number(header, 84, 4)?.max(128));
-    let entries = start.get(table..)?.chunks_exact(entry_bytes as usize).take(count as usize);
-    entries.filter(|entry| entry[..16] != [0; 16]).filter_map(|entry| number(entry, 40, 8)).max()
+    let count = number(header, 80, 4)?;
+    let entry_bytes = number(header, 84, 4)?.max(128);
+    let mut last = None;
+    for entry in start.get(table..)?.chunks_exact(entry_bytes as usize).take(count as usize) {
+        let is_used = entry[..16] != [0; 16];
+        if is_used {
+            last = last.max(number(entry, 40, 8));
+        }
+    }
+    last
 }
 
 fn bytes_of_iso(start: &[u8]) -> Option<u64> {
-    let descriptor = start.get(ISO_DESCRIPTOR..).filter(|it| it.starts_with(b"\x01CD001"))?;
+    let descriptor = start.get(ISO_DESCRIPTOR..)?;
+    if !descriptor.starts_with(b"\x01CD001") {
+        return None;
+    }
     Some(number(descriptor, 80, 4)? * number(descriptor, 128, 2)?)
 }
 
 fn bytes_of_ext(start: &[u8]) -> Option<u64> {
     let field = |at: usize, len| number(start, EXT_SUPERBLOCK + at, len);
-    let (log_block_kib, first_block) = (field(24, 4)?, field(20, 4)?);
+    let log_block_kib = field(24, 4)?;
+    let first_block = field(20, 4)?;
     // The ext superblock's signature has only two bytes, so check that other fields are plausible too.
     if field(56, 2)? != 0xef53 || log_block_kib > 6 || first_block > 1 {
         return None;
@@ -80,7 +108,11 @@ fn bytes_of_xfs(start: &[u8]) -> Option<u64> {
 
 /// A little-endian number.
 fn number(bytes: &[u8], at: usize, len: usize) -> Option<u64> {
-    Some(bytes.get(at..at + len)?.iter().rev().fold(0, |all, byte| all << 8 | u64::from(*byte)))
+    let mut value = 0;
+    for byte in bytes.get(at..at + len)?.iter().rev() {
+        value = value << 8 | u64::from(*byte);
+    }
+    Some(value)
 }
 
 #[cfg(test)]

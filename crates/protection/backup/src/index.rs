@@ -62,28 +62,35 @@ impl Index {
         let condemned = CONDEMNED.list(store)?;
         let mut packs = Vec::new();
         for object in store.list(PACKS.name)? {
-            let pack =
-                |id| Pack { id, bytes: object.bytes, source: Source::Nowhere, is_usable: false };
-            packs.extend(PACKS.parse(&object.name).map(pack));
+            if let Some(id) = PACKS.parse(&object.name) {
+                packs.push(Pack {
+                    id,
+                    bytes: object.bytes,
+                    source: Source::Nowhere,
+                    is_usable: false,
+                });
+            }
         }
         packs.sort_unstable_by_key(|pack| pack.id);
         packs.dedup_by_key(|pack| pack.id);
         let objects = INDEX.list(store)?;
-        let (damaged_objects, has_surplus, entries) = Default::default();
+
         let index = Self {
             packs,
             condemned,
             objects: objects.clone(),
-            damaged_objects,
-            has_surplus,
-            entries,
+            damaged_objects: 0,
+            has_surplus: false,
+            entries: Vec::new(),
         };
 
         let index = Mutex::new(index);
         for_each(REQUESTS, objects, |id| {
             match repository.get_sealed(&INDEX.object(id))?.and_then(|data| parse(&data)) {
                 Found::Intact(tables) => {
-                    tables.iter().for_each(|table| index.lock().add(table, Source::Index));
+                    for table in &tables {
+                        index.lock().add(table, Source::Index);
+                    }
                 }
                 Found::Absent => {}
                 Found::Damaged => index.lock().damaged_objects += 1,
@@ -103,17 +110,19 @@ impl Index {
     }
 
     fn add(&mut self, table: &Table, source: Source) {
-        let position = self.packs.binary_search_by_key(&table.pack, |pack| pack.id).ok();
-        let Some(position) = position.filter(|it| self.packs[*it].source == Source::Nowhere) else {
-            self.has_surplus = true;
-            return;
+        let position = match self.packs.binary_search_by_key(&table.pack, |pack| pack.id) {
+            Ok(position) if self.packs[position].source == Source::Nowhere => position,
+            _ => {
+                self.has_surplus = true;
+                return;
+            }
         };
         let pack = &mut self.packs[position];
         pack.source = source;
         pack.is_usable = pack.bytes == table.pack_bytes() && !self.condemned.contains(&pack.id);
-        let entry =
-            |Blob { id, offset, length, .. }| Entry { id, pack: position as u32, offset, length };
-        self.entries.extend(table.blobs().map(entry));
+        for Blob { id, offset, length, .. } in table.blobs() {
+            self.entries.push(Entry { id, pack: position as u32, offset, length });
+        }
     }
 
     /// The IDs and sizes of the packs whose table of contents was found in `source`.
@@ -147,12 +156,15 @@ impl Index {
         let mut entries: Vec<&Entry> =
             self.entries.iter().filter(|entry| wanted[entry.pack as usize]).collect();
         entries.sort_unstable_by_key(|entry| (entry.pack, entry.offset));
-        let table = |entries: &[&Entry]| {
-            let mut table = Table { pack: self.blob(entries[0]).pack, rows: Vec::new() };
-            entries.iter().for_each(|entry| table.push(entry.id, entry.length));
-            table
-        };
-        entries.chunk_by(|a, b| a.pack == b.pack).map(table).collect()
+        let mut tables = Vec::new();
+        for of_pack in entries.chunk_by(|a, b| a.pack == b.pack) {
+            let mut table = Table { pack: self.blob(of_pack[0]).pack, rows: Vec::new() };
+            for entry in of_pack {
+                table.push(entry.id, entry.length);
+            }
+            tables.push(table);
+        }
+        tables
     }
 
     /// Whether the index objects are damaged, outdated or needlessly many.

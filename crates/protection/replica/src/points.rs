@@ -41,11 +41,14 @@ impl Points {
 
     /// Lists the points, oldest first.
     pub fn list(&self) -> Result<Vec<v1::RecoveryPoint>> {
-        let summarise = |point: Point| summary(&self.directory, &point);
-        let mut listed: Vec<_> =
-            self.journal().map(|it| it.map(summarise)).collect::<Result<_>>()?;
+        let mut listed = Vec::new();
+        for point in self.journal() {
+            listed.push(summary(&self.directory, &point?));
+        }
         for number in kept::numbers(&self.directory)? {
-            listed.extend(kept::find(&self.directory, number)?.map(summarise));
+            if let Some(point) = kept::find(&self.directory, number)? {
+                listed.push(summary(&self.directory, &point));
+            }
         }
         listed.sort_by_key(|it| it.number);
         Ok(listed)
@@ -82,14 +85,17 @@ impl Points {
                 found => found,
             },
         };
-        found.filter(matches).ok_or_else(|| {
-            Error::NotFound(match self.record.newest {
-                None if choice.number == 0 => {
-                    "the replica has no recovery point; `bell replication status` shows its first copy".into()
-                }
-                _ => "the replica has no such recovery point; `bell replication points` lists them".into(),
-            })
-        })
+        if let Some(point) = found
+            && matches(&point)
+        {
+            return Ok(point);
+        }
+        let text = if self.record.newest.is_none() && choice.number == 0 {
+            "the replica has no recovery point; `bell replication status` shows its first copy"
+        } else {
+            "the replica has no such recovery point; `bell replication points` lists them"
+        };
+        Err(Error::NotFound(text.into()))
     }
 
     /// The journal's points, newest first. The sequence stops before the first point that is damaged, or that a
@@ -105,13 +111,15 @@ impl Points {
     fn in_journal(&self, number: u64) -> Result<Option<Point>> {
         let record = &self.record;
         let Some(newest) = &record.newest else { return Ok(None) };
-        match [Some(newest), record.previous()].into_iter().flatten().find(|it| it.number == number)
-        {
-            None if (record.oldest..newest.number).contains(&number) => {
-                frame::first(&point_path(&self.directory, number))
+        for point in [Some(newest), record.previous()].into_iter().flatten() {
+            if point.number == number {
+                return Ok(Some(point.clone()));
             }
-            found => Ok(found.cloned()),
         }
+        if !(record.oldest..newest.number).contains(&number) {
+            return Ok(None);
+        }
+        frame::first(&point_path(&self.directory, number))
     }
 }
 

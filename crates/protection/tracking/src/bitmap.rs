@@ -60,7 +60,9 @@ impl Bitmap {
     /// Removes every block that the range touches.
     pub fn clear(&mut self, range: &Range<u64>) {
         for (index, mask) in self.masks(range) {
-            self.words.get_mut(index).into_iter().for_each(|word| *word &= !mask);
+            if let Some(word) = self.words.get_mut(index) {
+                *word &= !mask;
+            }
         }
     }
 
@@ -76,7 +78,9 @@ impl Bitmap {
 
     /// Adds all blocks that are set in `other`. The two bitmaps may have different block sizes.
     pub fn add(&mut self, other: &Self) {
-        other.blocks_from(0).for_each(|block| _ = self.set(&block));
+        for block in other.blocks_from(0) {
+            self.set(&block);
+        }
     }
 
     /// The same set in blocks of another size.
@@ -111,7 +115,8 @@ impl Bitmap {
             (range.start >> self.shift, ((range.end - 1) >> self.shift) + 1)
         };
         (first / 64..end.div_ceil(64)).map(move |index| {
-            let (low, high) = (first.saturating_sub(index * 64), (end - index * 64).min(64));
+            let low = first.saturating_sub(index * 64);
+            let high = (end - index * 64).min(64);
             (index as usize, u64::MAX >> (64 - (high - low)) << low)
         })
     }

@@ -47,22 +47,33 @@ pub fn installed(paths: &[&'static str]) -> Option<&'static Path> {
 /// OVMF's code and the template of its variable store.
 pub fn installed_ovmf(secure_boot: bool) -> Option<[&'static Path; 2]> {
     if secure_boot {
-        let [code, keys] = [0, 1].map(|at| installed(&SECURE_OVMF_PATHS.map(|pair| pair[at])));
-        return Some([code?, keys?]);
+        let code = installed(&SECURE_OVMF_PATHS.map(|[code, _]| code))?;
+        let keys = installed(&SECURE_OVMF_PATHS.map(|[_, keys]| keys))?;
+        return Some([code, keys]);
     }
-    let mut pairs = OVMF_PATHS.into_iter().map(|pair| pair.map(Path::new));
-    pairs.find(|pair| pair.iter().all(|path| is_file(path)))
+    for pair in OVMF_PATHS {
+        let [code, variables] = pair.map(Path::new);
+        if is_file(code) && is_file(variables) {
+            return Some([code, variables]);
+        }
+    }
+    None
 }
 
 /// Which of `uefi`, `vga-bios` and `network-boot` this host has now. It takes a few calls of `stat`.
 pub fn capabilities() -> Vec<&'static str> {
     let has_rom = |model| installed(&network_rom_paths(model)).is_some();
-    let found = [
-        (capability::UEFI, installed_ovmf(false).is_some()),
-        (capability::VGA_BIOS, installed(&VGA_BIOS_PATHS).is_some()),
-        (capability::NETWORK_BOOT, NIC_MODELS.into_iter().all(has_rom)),
-    ];
-    found.into_iter().filter_map(|(name, is_there)| is_there.then_some(name)).collect()
+    let mut found = Vec::new();
+    if installed_ovmf(false).is_some() {
+        found.push(capability::UEFI);
+    }
+    if installed(&VGA_BIOS_PATHS).is_some() {
+        found.push(capability::VGA_BIOS);
+    }
+    if NIC_MODELS.into_iter().all(has_rom) {
+        found.push(capability::NETWORK_BOOT);
+    }
+    found
 }
 
 fn is_file(path: &Path) -> bool {

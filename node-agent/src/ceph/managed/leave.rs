@@ -30,7 +30,8 @@ impl Managed {
     pub(super) async fn leave(self: &Arc<Self>) -> Result<()> {
         // A mount or a key that is being made would appear after its removal.
         drop(self.work.write().await);
-        let (path, host) = (self.config().path, host_name(self.node.id));
+        let path = self.config().path;
+        let host = host_name(self.node.id);
         if matches!(mounted_at(&path)?.as_deref(), Some("ceph" | "fuse.ceph-fuse")) {
             unmount(&path, UnmountFlags::DETACH).context("unmount", path.as_ref())?;
         }
@@ -38,7 +39,11 @@ impl Managed {
         let mut daemons = vec![monitor.clone(), format!("mgr.{host}"), format!("mds.{host}")];
         daemons.extend([host_user(self.node.id), SHARED_MOUNT_USER.to_owned()]);
         let disks = self.blocking(|this| this.dir.disks()).await?;
-        daemons.extend(disks.iter().filter_map(|it| it.id).map(|id| format!("osd.{id}")));
+        for disk in &disks {
+            if let Some(id) = disk.id {
+                daemons.push(format!("osd.{id}"));
+            }
+        }
         for name in daemons {
             self.stop(&name, Signal::TERM).await?;
         }
@@ -49,9 +54,12 @@ impl Managed {
                 this.forget(disk)?;
             }
             let dir = this.dir.path();
-            let names = std::fs::read_dir(dir).context("read", dir)?.flatten();
-            let names = names.map(|it| it.file_name().to_string_lossy().into_owned());
-            names.filter(|it| it.ends_with(".keyring")).try_for_each(|it| this.dir.remove(&it))?;
+            for entry in std::fs::read_dir(dir).context("read", dir)?.flatten() {
+                let name = entry.file_name().to_string_lossy().into_owned();
+                if name.ends_with(".keyring") {
+                    this.dir.remove(&name)?;
+                }
+            }
             // This file goes last, because without it a restarted agent would not continue here.
             this.dir.remove(CONFIG_FILE)
         })

@@ -34,10 +34,10 @@ pub(super) const STALE: Duration = Duration::from_secs(30);
 
 async fn answers(address: &str) -> bool {
     let Ok(address) = address.parse::<IpAddr>() else { return false };
-    TcpStream::connect((address, PROBE_PORT))
-        .await
-        .err()
-        .is_none_or(|it| it.kind() == ErrorKind::ConnectionRefused)
+    match TcpStream::connect((address, PROBE_PORT)).await {
+        Ok(_) => true,
+        Err(error) => error.kind() == ErrorKind::ConnectionRefused,
+    }
 }
 
 /// Closes the connection of the kernel's client to a monitor, so that it chooses another at once instead of after 30 s.
@@ -49,6 +49,13 @@ async fn leave_monitor(address: &str) {
     if let Ok(Err(error)) = tokio::task::spawn_blocking(close).await {
         tracing::warn!(%error, "cannot close the connection to a lost monitor");
     }
+}
+
+/// Whether a daemon's address, such as `10.0.0.2:6801/1234`, belongs to `host`.
+fn is_on_host(address: &str, host: &v1::CephPeer) -> bool {
+    let socket = address.split('/').next().unwrap_or_default();
+    let Ok(socket) = socket.parse::<SocketAddr>() else { return false };
+    host.address.parse() == Ok(socket.ip())
 }
 
 impl Managed {
@@ -65,19 +72,22 @@ impl Managed {
     async fn probe(&self) {
         let round = self.node.allow(ROUND);
         let ask = async |host: &v1::CephPeer| {
-            timeout(round, answers(&host.address)).await.ok()?.then_some(NodeId(host.node))
+            timeout(round, answers(&host.address)).await.unwrap_or(false)
         };
         loop {
             let hosts = self.config().hosts;
             let (answers, ()) = tokio::join!(join_all(hosts.iter().map(ask)), sleep(round));
-            let monitors = BTreeSet::from_iter(
-                hosts.iter().filter(|it| it.is_monitor).map(|it| NodeId(it.node)),
-            );
-            self.known.lock().reach.record(
-                &answers.into_iter().flatten().collect(),
-                &monitors,
-                self.round_ms(),
-            );
+            let mut reached = BTreeSet::new();
+            let mut monitors = BTreeSet::new();
+            for (host, has_answered) in hosts.iter().zip(answers) {
+                if has_answered {
+                    reached.insert(NodeId(host.node));
+                }
+                if host.is_monitor {
+                    monitors.insert(NodeId(host.node));
+                }
+            }
+            self.known.lock().reach.record(&reached, &monitors, self.round_ms());
         }
     }
 
@@ -90,8 +100,8 @@ impl Managed {
         let mut reported = BTreeSet::new();
         loop {
             sleep(self.node.allow(ROUND) / 5).await;
-            let lost =
-                Vec::from_iter(self.config().hosts.into_iter().filter(|it| self.is_lost(it)));
+            let mut lost = self.config().hosts;
+            lost.retain(|host| self.is_lost(host));
             reported.retain(|node| lost.iter().any(|it| it.node == *node));
             for host in &lost {
                 if !reported.contains(&host.node) && self.report_loss(host).await.is_ok() {
@@ -114,26 +124,27 @@ impl Managed {
             self.ceph.ask::<FsDump>("", "fs dump"),
             self.ceph.ask::<Value>("", "mgr stat")
         )?;
-        let is_there = |address: &str| {
-            let socket = address.split('/').next().and_then(|it| it.parse::<SocketAddr>().ok());
-            socket.is_some_and(|it| host.address.parse() == Ok(it.ip()))
-        };
-        let ids = Vec::from_iter(
-            osds.iter()
-                .filter(|it| it.up == 1 && is_there(&it.public_addr))
-                .map(|it| it.id.to_string()),
-        );
-        // Without `definitely_dead`, the other OSDs wait for the read lease. So a host that is alive serves no old data.
-        let mut commands =
-            Vec::from_iter((!ids.is_empty()).then(|| json!({"prefix": "osd down", "ids": ids})));
-        commands.extend(
-            servers
-                .gids_of(&name)
-                .map(|gid| json!({"prefix": "mds fail", "role_or_gid": gid.to_string(), "yes_i_really_mean_it": true})),
-        );
-        commands.extend(
-            (manager["active_name"] == name).then(|| json!({"prefix": "mgr fail", "who": name})),
-        );
+        let mut ids = Vec::new();
+        for osd in &osds {
+            if osd.up == 1 && is_on_host(&osd.public_addr, host) {
+                ids.push(osd.id.to_string());
+            }
+        }
+        let mut commands = Vec::new();
+        if !ids.is_empty() {
+            // Without `definitely_dead`, the other OSDs wait for the read lease. So a host that is alive serves no old
+            // data.
+            commands.push(json!({"prefix": "osd down", "ids": ids}));
+        }
+        for gid in servers.gids_of(&name) {
+            let gid = gid.to_string();
+            commands.push(
+                json!({"prefix": "mds fail", "role_or_gid": gid, "yes_i_really_mean_it": true}),
+            );
+        }
+        if manager["active_name"] == name {
+            commands.push(json!({"prefix": "mgr fail", "who": name}));
+        }
         // The queries may have waited for an election of the monitors.
         if self.is_lost(host) {
             try_join_all(commands.into_iter().map(|it| self.ceph.order(it))).await?;

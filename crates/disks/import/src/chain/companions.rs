@@ -1,6 +1,7 @@
 //! The allow list of the files that an image may refer to.
 
 use std::ffi::OsStr;
+use std::fs::Metadata;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -49,7 +50,18 @@ impl Companions {
     /// The file with this name; `None` if no file or more than one has it.
     pub(crate) fn named(&self, name: &str) -> Option<&Image> {
         let mut found = self.files.iter().filter(|file| file.name == name);
-        found.next().filter(|_| found.next().is_none())
+        let first = found.next()?;
+        if found.next().is_some() { None } else { Some(first) }
+    }
+
+    fn same_file(&self, named: &Metadata) -> Option<&Image> {
+        for listed in &self.files {
+            let Ok(metadata) = listed.file.metadata() else { continue };
+            if metadata.dev() == named.dev() && metadata.ino() == named.ino() {
+                return Some(listed);
+            }
+        }
+        None
     }
 
     /// Finds the allowed file that `image` refers to as `name`, for example as its backing file. The path in `name` is
@@ -75,14 +87,12 @@ impl Companions {
         let name = Path::new(OsStr::from_bytes(name));
         let path = image.directory.as_deref().unwrap_or(Path::new("")).join(name);
         let has_place = image.directory.is_some() || name.is_absolute();
-        let found = match has_place.then(|| path.metadata().ok()).flatten() {
-            Some(named) => self.files.iter().find(|listed| {
-                let metadata = listed.file.metadata();
-                metadata.is_ok_and(|it| (it.dev(), it.ino()) == (named.dev(), named.ino()))
-            }),
+        let found = if has_place && let Ok(named) = path.metadata() {
+            self.same_file(&named)
+        } else {
             // The path that the image names cannot be resolved, because the image was downloaded or moved. So match by
             // the file name alone.
-            None => name.file_name().and_then(|last| self.named(&last.to_string_lossy())),
+            name.file_name().and_then(|last| self.named(&last.to_string_lossy()))
         };
         found.ok_or_else(|| Error::Unlisted { file: image.name.clone(), role, path })
     }

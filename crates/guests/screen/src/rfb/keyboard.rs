@@ -28,25 +28,39 @@ impl Keyboard {
     /// Translates one key event. A key that the guest's keyboard lacks yields no events.
     pub fn translate(&mut self, keysym: u32, keycode: u32, down: bool) -> Vec<KeyEvent> {
         let physical = self.code_of_keycode(keycode, down);
-        let by_keysym = || code_of_keysym(keysym).filter(|_| !IGNORED_KEYSYMS.contains(&keysym));
-        let Some(code) = physical.or_else(by_keysym) else { return Vec::new() };
+        let code = match physical {
+            Some(code) => code,
+            None if IGNORED_KEYSYMS.contains(&keysym) => return Vec::new(),
+            None => match code_of_keysym(keysym) {
+                Some(code) => code,
+                None => return Vec::new(),
+            },
+        };
         if down {
             self.held.insert(code)
         } else {
             self.held.remove(&code)
         };
         let key = KeyEvent { code, down };
-        let Some(shift) = self.wants_shift(keysym).filter(|_| down && physical.is_none()) else {
+        if !down || physical.is_some() {
             return vec![key];
-        };
+        }
+        let Some(shift) = self.wants_shift(keysym) else { return vec![key] };
         // The Shift keys to press or release just for this key press. They return to their previous state afterwards.
         let toggled = match shift {
             true if self.holds(&SHIFTS) => Vec::new(),
             true => vec![SHIFT],
             false => SHIFTS.into_iter().filter(|it| self.held.contains(it)).collect(),
         };
-        let set = |down| toggled.iter().map(move |&code| KeyEvent { code, down });
-        set(shift).chain([key]).chain(set(!shift)).collect()
+        let mut events = Vec::new();
+        for &code in &toggled {
+            events.push(KeyEvent { code, down: shift });
+        }
+        events.push(key);
+        for &code in &toggled {
+            events.push(KeyEvent { code, down: !shift });
+        }
+        events
     }
 
     /// Converts an extended key event's keycode to a make code. In a keycode, the high bit stands for the prefix 0xe0.
@@ -70,8 +84,10 @@ impl Keyboard {
         // While Ctrl, Alt or Super is held, a letter's case does not show whether Shift is down, so leave Shift as it
         // is.
         let is_shortcut = self.holds(&ALTS) || self.holds(&CONTROLS_AND_SUPERS);
-        let chord = chord_of_char(character);
-        chord.filter(|_| !(is_shortcut && character.is_alphabetic())).map(|it| it.contains(&SHIFT))
+        if is_shortcut && character.is_alphabetic() {
+            return None;
+        }
+        Some(chord_of_char(character)?.contains(&SHIFT))
     }
 
     fn holds(&self, codes: &[u32]) -> bool {
