@@ -124,8 +124,9 @@ fn unused_images(
     let mut unused = Vec::new();
     for image in all(root, "Disk").chain(floppies) {
         let Ok(Some(file)) = file_of(root, image) else { continue };
-        let is_disk = disks.iter().any(|disk| disk.file.as_ref() == Some(&file));
-        if !is_disk && !cds.contains(&file) {
+        let is_disk =
+            disks.iter().any(|disk| disk.file.as_ref().is_some_and(|it| it.href == file.href));
+        if !is_disk && !cds.iter().any(|cd| cd.href == file.href) {
             unused.push(file.href);
         }
     }
