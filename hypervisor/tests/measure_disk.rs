@@ -9,8 +9,9 @@
 
 use std::fs::File;
 use std::io::Write;
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use crate::driver::{Device, Driver, FLUSH, READ, WRITE};
 use rand::rngs::SmallRng;
@@ -197,14 +198,14 @@ fn read_by_all(device: &Device, drivers: &[Mutex<Driver>], seed: u64) -> f64 {
         let first = (processor / drivers.len()) as u16 * AT_ONCE;
         let mut put = |slot| {
             let sector = random.random_range(0..IMAGE / 4096) * 8;
-            queue.lock().unwrap().put(slot, READ, sector, 4096);
+            queue.lock().put(slot, READ, sector, 4096);
             device.ring();
         };
         (first..first + AT_ONCE).for_each(&mut put);
         let mut done = 0u32;
         while begun.elapsed() < TURN {
             // With a single queue this may be another thread's completion. That is fine, because all do the same work.
-            let answer = queue.lock().unwrap().answer();
+            let answer = queue.lock().answer();
             if let Some((slot, status)) = answer {
                 assert_eq!(status, 0);
                 done += 1;
@@ -219,7 +220,7 @@ fn read_by_all(device: &Device, drivers: &[Mutex<Driver>], seed: u64) -> f64 {
     });
     let took = begun.elapsed().as_secs_f64();
     for driver in drivers {
-        let mut driver = driver.lock().unwrap();
+        let mut driver = driver.lock();
         while driver.under_way() > 0 || driver.has_answers() {
             driver.wait();
         }

@@ -12,7 +12,7 @@ mod no_guest;
 
 use std::error::Error;
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bellwether_memory::{
@@ -23,6 +23,7 @@ use bellwether_statefile::{
     Expect, Form, Identity, PAGE_SIZE, StateFile, StateFileWriter, StateKey,
 };
 use bellwether_types::{Epoch, VmId};
+use parking_lot::Mutex;
 use uuid::Uuid;
 use vm_memory::{Bytes, GuestAddress};
 
@@ -93,11 +94,7 @@ fn measure(
     let form = Form { key: Some(&key), rounds: true, packed: false };
     let mut writer = StateFileWriter::create_as(form, directory, identity, &ram.regions())?;
     let (stop, pieces) = (StopSignal::default(), Mutex::new(Vec::<Piece>::new()));
-    let on_piece = |piece| {
-        if let Ok(mut pieces) = pieces.lock() {
-            pieces.push(piece);
-        }
-    };
+    let on_piece = |piece| pieces.lock().push(piece);
     let copier = Copier {
         ram,
         log: Some(&NoGuest),
@@ -121,7 +118,7 @@ fn measure(
     (1..=rounds).try_for_each(|round| next_round(round, pages).map(drop))?;
     let target = Arc::new(GuestRam::new(ram.size())?);
     let mut ahead = Ahead::open(target, writer.path(), &identity, Some(&key))?;
-    ahead.load(&pieces.lock().map_err(|_| "a thread has panicked")?, &|| false);
+    ahead.load(&pieces.lock(), &|| false);
     writer.flush()?;
     let final_round = next_round(rounds + 1, late)?;
     // The device state of a VM with four vCPUs: 12 KiB per vCPU, and some small devices.

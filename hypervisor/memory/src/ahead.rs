@@ -16,14 +16,15 @@ mod states;
 use std::collections::{BTreeSet, HashSet};
 use std::convert::Infallible;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use bellwether_statefile::{
     AlignedBuf, CHUNK_PAGES, CHUNK_SIZE, ChunkEntry, ChunkPlace, ChunkTable, Differences, Identity,
     Known, Layout, PAGE_SIZE, PageVersion, Rounds, Segment, SegmentRef, SegmentTable, SparsePages,
     StateFile, StateFileError, StateKey, TailFile, chunk,
 };
+use parking_lot::Mutex;
 
 use self::states::{ChunkState, States};
 use crate::huge::HugePages;
@@ -150,7 +151,7 @@ impl Ahead {
             stats.bytes += bytes;
             stats.left_out += left_out;
         }
-        self.placed().sum_up_after(pieces);
+        self.placed.lock().sum_up_after(pieces);
         stats
     }
 
@@ -163,7 +164,7 @@ impl Ahead {
                     break;
                 }
                 let loaded = self.buffers.with(|buffer| self.load_one(piece, buffer));
-                let mut done = done.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut done = done.lock();
                 match loaded {
                     Ok(bytes) => done.bytes += bytes,
                     Err(error) => {
@@ -177,13 +178,13 @@ impl Ahead {
         // Leave the work to new threads, because the calling thread may have a raised scheduling priority.
         let threads = THREADS.min(pieces.len());
         let Ok(()) = workers::run::<Infallible>("ram-ahead", threads, Caller::Waits, work);
-        done.into_inner().unwrap_or_else(PoisonError::into_inner)
+        done.into_inner()
     }
 
     /// Whether a piece is already in memory. A piece can be announced twice: if the process that forwards the
     /// announcements crashes, they are repeated from the beginning.
     fn has(&self, piece: &Piece) -> bool {
-        let placed = self.placed();
+        let placed = self.placed.lock();
         match piece {
             Piece::Chunks { first, entries } => (0..).zip(entries).all(|(index, entry)| {
                 let chunk = first.checked_add(index).and_then(|at| usize::try_from(at).ok());
@@ -206,7 +207,7 @@ impl Ahead {
                 if let Some(place) = self.file.layout().place(*first) {
                     self.huge.ensure_for(&self.ram, place, entries);
                 }
-                let mut placed = self.placed();
+                let mut placed = self.placed.lock();
                 let bytes = buffer.as_slice().chunks(CHUNK_SIZE as usize);
                 for ((chunk, entry), bytes) in (*first..).zip(entries).zip(bytes) {
                     self.place_chunk(&mut placed, chunk, entry, bytes).map_err(|e| text(&e))?;
@@ -215,7 +216,7 @@ impl Ahead {
             }
             Piece::Segment(at) => {
                 let (segment, data) = self.file.read_segment(at, buffer).map_err(|e| text(&e))?;
-                self.place_segment(&mut self.placed(), segment, data).map_err(|e| text(&e))?;
+                self.place_segment(&mut self.placed.lock(), segment, data).map_err(|e| text(&e))?;
                 Ok(data.len() as u64)
             }
         }
@@ -289,14 +290,10 @@ impl Ahead {
         Ok(())
     }
 
-    fn placed(&self) -> std::sync::MutexGuard<'_, Placed> {
-        self.placed.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Takes the chunk table and the page index that the prefetch has built, for [`StateFile::open_knowing`]. Only the
     /// first call returns the page index. Without it, opening the file has to read the segment headers again.
     pub fn take_index(&mut self) -> Known {
-        let placed = self.placed.get_mut().unwrap_or_else(PoisonError::into_inner);
+        let placed = self.placed.get_mut();
         let rounds = placed.index.take().unwrap_or_default();
         Known { chunks: Arc::clone(&placed.chunks), rounds }
     }
@@ -307,7 +304,7 @@ impl Ahead {
 
     /// Determines which prefetched pages match the sealed file.
     pub(crate) fn compare(self, file: &StateFile) -> Compared {
-        let mut placed = self.placed.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let mut placed = self.placed.into_inner();
         placed.compare(file);
         Compared { placed, buffers: self.buffers }
     }

@@ -157,9 +157,9 @@ pub fn take_dirty(ram: &GuestRam, log: &dyn DirtyLog, stop: &StopSignal) -> io::
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Mutex;
 
     use bellwether_statefile::MemoryRegion;
+    use parking_lot::Mutex;
     use vm_memory::{Bytes, GuestAddress};
 
     use super::*;
@@ -180,7 +180,7 @@ mod tests {
         }
 
         fn clear(&self, region: usize, first: usize, words: &[u64]) -> io::Result<()> {
-            self.0.lock().unwrap().push((region, first, words.to_vec()));
+            self.0.lock().push((region, first, words.to_vec()));
             Ok(())
         }
     }
@@ -204,7 +204,7 @@ mod tests {
         let cleared = |ram: &GuestRam, pages: &[u64]| {
             let log = FakeDirtyLog::default();
             PageSet::of(ram, pages).clear_in(&log, &StopSignal::default()).unwrap();
-            log.0.into_inner().unwrap()
+            log.0.into_inner()
         };
         let near = cleared(&ram(), &[69, 70, 70 + 129, 1000]);
         assert_eq!(near, [(0, 1, vec![1 << 5]), (1, 0, vec![1, 0, 2])]);

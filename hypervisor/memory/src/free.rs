@@ -62,9 +62,9 @@ impl FreePages {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Mutex;
 
     use bellwether_statefile::MemoryRegion;
+    use parking_lot::Mutex;
 
     use super::*;
 
@@ -79,7 +79,7 @@ mod tests {
         }
 
         fn clear(&self, region: usize, first: usize, words: &[u64]) -> io::Result<()> {
-            self.0.lock().unwrap().push((region, first, words.len()));
+            self.0.lock().push((region, first, words.len()));
             Ok(())
         }
     }
@@ -90,7 +90,7 @@ mod tests {
         let ram = GuestRam::with_regions(&[region(0, 70 * 64), region(1 << 32, 130)]).unwrap();
         let log = Cleared::default();
         let free = FreePages::watch(&ram, &log).unwrap();
-        assert_eq!(*log.0.lock().unwrap(), [(0, 0, 64), (0, 64, 6), (1, 0, 3)]);
+        assert_eq!(*log.0.lock(), [(0, 0, 64), (0, 64, 6), (1, 0, 3)]);
         let high = 1 << 32;
         free.insert(&ram, high + 62 * PAGE_SIZE + 1, 67 * PAGE_SIZE).unwrap();
         assert_eq!([0, 1, 2, 3].map(|word| free.word(1, word)), [1 << 63, u64::MAX, 1, 0]);

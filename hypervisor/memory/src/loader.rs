@@ -17,13 +17,14 @@ use std::iter::repeat;
 use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicU8, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bellwether_statefile::{
     AlignedBuf, CHUNK_SIZE, GROUP_CHUNKS, PAGE_SIZE, STRETCH_MAX, StateFile, chunk,
 };
 use bellwether_types::backoff::Backoff;
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use rustix::event::EventfdFlags;
 
 use crate::ram::{Content, GuestRam};
@@ -186,11 +187,10 @@ impl Loader {
                 self.load(&[chunk], &mut buffer);
             });
         }
-        let mut status = self.status();
+        let mut status = self.status.lock();
         status.needing += 1;
         let under_way = |status: &mut Status| !self.is_loaded(chunk) && status.failed.is_none();
-        let waited = self.changed.wait_while(status, under_way);
-        let mut status = waited.unwrap_or_else(PoisonError::into_inner);
+        self.changed.wait_while(&mut status, under_way);
         status.needing -= 1;
         match &status.failed {
             Some(error) if !self.is_loaded(chunk) => Err(RestoreError::Load(Arc::clone(error))),
@@ -198,12 +198,8 @@ impl Loader {
         }
     }
 
-    fn status(&self) -> MutexGuard<'_, Status> {
-        self.status.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn progress(&self) -> Progress {
-        let status = self.status();
+        let status = self.status.lock();
         let phase = match &*status {
             Status { failed: Some(_), .. } => LoadPhase::Failed,
             Status { complete: true, .. } => LoadPhase::Complete,
@@ -220,22 +216,20 @@ impl Loader {
     }
 
     pub(crate) fn hurry(&self) {
-        self.status().is_hurried = true;
+        self.status.lock().is_hurried = true;
         self.changed.notify_all();
     }
 
     /// Waits until the load completes or fails. Returns `None` on timeout.
     pub(crate) fn wait_done(&self, longest: Option<Duration>) -> Option<Result<(), RestoreError>> {
         let under_way = |status: &mut Status| !status.complete && status.failed.is_none();
-        let status = match longest {
-            None => self.changed.wait_while(self.status(), under_way),
-            Some(longest) => self
-                .changed
-                .wait_timeout_while(self.status(), longest, under_way)
-                .map(|(status, _)| status)
-                .map_err(|poisoned| PoisonError::new(poisoned.into_inner().0)),
+        let mut status = self.status.lock();
+        match longest {
+            None => self.changed.wait_while(&mut status, under_way),
+            Some(longest) => {
+                self.changed.wait_while_for(&mut status, under_way, longest);
+            }
         }
-        .unwrap_or_else(PoisonError::into_inner);
         match (&status.failed, status.complete) {
             (Some(error), _) => Some(Err(RestoreError::Load(Arc::clone(error)))),
             (None, true) => Some(Ok(())),
@@ -259,7 +253,7 @@ impl Loader {
     /// bytes loaded.
     pub(crate) fn load(&self, chunks: &[u64], buffer: &mut AlignedBuf) -> u64 {
         let Some(first) = chunks.first().copied() else { return 0 };
-        let retries = self.status().retries;
+        let retries = self.status.lock().retries;
         match self.read(chunks, buffer) {
             Ok(()) => {
                 // With `Sink::Behind` the pages were read straight into guest memory. The buffer is then unused and may
@@ -273,7 +267,7 @@ impl Loader {
             Err(error) => match self.read_again(first, error, buffer) {
                 Ok(()) => self.place(first, buffer.as_slice()),
                 Err(error) => {
-                    let status = self.status();
+                    let status = self.status.lock();
                     // The load was restarted meanwhile, so this error may be from before the storage was repaired.
                     if error.may_pass() && status.retries != retries {
                         drop(status);
@@ -320,14 +314,15 @@ impl Loader {
     /// Sleeps for up to `longest`. Returns true, without waiting further, if the load has failed.
     fn has_failed_within(&self, longest: Duration) -> bool {
         let under_way = |status: &mut Status| status.failed.is_none();
-        let waited = self.changed.wait_timeout_while(self.status(), longest, under_way);
-        waited.unwrap_or_else(PoisonError::into_inner).0.failed.is_some()
+        let mut status = self.status.lock();
+        self.changed.wait_while_for(&mut status, under_way, longest);
+        status.failed.is_some()
     }
 
     /// Restarts a load that failed with a read error. Returns false if the load has not failed. If the load is
     /// restarted, the callback `accepted` runs before any new failure can be reported.
     pub(crate) fn begin_again(&self, accepted: impl FnOnce()) -> Result<bool, RestoreError> {
-        let mut status = self.status();
+        let mut status = self.status.lock();
         let Some(error) = status.failed.clone() else { return Ok(false) };
         let damaged = self.chunks.iter().any(|chunk| chunk.load(Ordering::Acquire) == FAILED);
         if damaged || !error.may_pass() || status.completing {
@@ -353,7 +348,7 @@ impl Loader {
                 self.loaded_bytes.fetch_add(placed, Ordering::Relaxed);
                 self.set_state(chunk, LOADED);
                 self.wake_behind(chunk);
-                let mut status = self.status();
+                let mut status = self.status.lock();
                 status.remaining -= 1;
                 if status.remaining == 0 || status.needing > 0 {
                     self.changed.notify_all();
@@ -395,7 +390,7 @@ impl Loader {
 
     /// Records and reports the first failure. The memory then stays incomplete unless the load is retried.
     pub(crate) fn fail(&self, error: LoadError) {
-        self.fail_with(self.status(), error);
+        self.fail_with(self.status.lock(), error);
     }
 
     fn fail_with(&self, mut status: MutexGuard<'_, Status>, error: LoadError) {
@@ -418,9 +413,9 @@ impl Loader {
 
     /// Runs `work`, and pauses background loading meanwhile.
     pub(crate) fn urgently(&self, work: impl FnOnce()) {
-        self.status().urgent += 1;
+        self.status.lock().urgent += 1;
         work();
-        let mut status = self.status();
+        let mut status = self.status.lock();
         status.urgent -= 1;
         if status.urgent == 0 {
             self.changed.notify_all();
@@ -469,7 +464,7 @@ impl Loader {
     /// Waits until no fault is being served and the rate limit allows another read. Returns false if background loading
     /// must stop.
     fn wait_turn(&self) -> bool {
-        let mut status = self.status();
+        let mut status = self.status.lock();
         loop {
             // The fault threads may have loaded the last chunk, which leaves nothing to fill.
             if status.failed.is_some() || status.remaining == 0 {
@@ -483,11 +478,7 @@ impl Loader {
             // The condition variable is notified when a fault has been served. Nothing notifies it when the rate limit
             // allows the next read, so that wait needs a timeout.
             let longest = if delay.is_zero() { Duration::from_secs(1) } else { delay };
-            status = self
-                .changed
-                .wait_timeout(status, longest)
-                .unwrap_or_else(PoisonError::into_inner)
-                .0;
+            self.changed.wait_for(&mut status, longest);
         }
     }
 
@@ -505,9 +496,9 @@ impl Loader {
     /// have finished their chunks too, then unregisters the memory from userfaultfd.
     fn complete(&self) {
         let under_way = |status: &mut Status| status.remaining > 0 && status.failed.is_none();
-        let waited = self.changed.wait_while(self.status(), under_way);
         {
-            let mut status = waited.unwrap_or_else(PoisonError::into_inner);
+            let mut status = self.status.lock();
+            self.changed.wait_while(&mut status, under_way);
             // If a failed load was restarted, the threads of the old and the new run can both get here. Only one may
             // complete the load.
             if status.failed.is_some() || status.completing {
@@ -521,7 +512,7 @@ impl Loader {
             return self.fail(LoadError::Userfault { operation: "UFFDIO_UNREGISTER", source });
         }
         {
-            let mut status = self.status();
+            let mut status = self.status.lock();
             if status.failed.is_some() {
                 return;
             }
@@ -551,7 +542,7 @@ impl Loader {
 impl Drop for Loader {
     /// Leaks the userfaultfd of an unfinished load. If it were closed, threads that wait for a page would read zeros.
     fn drop(&mut self) {
-        if !self.status().complete {
+        if !self.status.lock().complete {
             std::mem::forget(std::mem::replace(&mut self.sink, Sink::Mapping));
             std::mem::forget(Arc::clone(&self.ram));
         }

@@ -1,9 +1,8 @@
 //! A pool of reusable buffers. A new buffer must first be zeroed and mapped. That would add to a migration's downtime
 //! if it happened while the last pages are written and read.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 use bellwether_statefile::{AlignedBuf, STRETCH_MAX};
+use parking_lot::Mutex;
 
 /// A pool that grows to the largest number of buffers that were in use at once.
 #[derive(Debug)]
@@ -15,15 +14,11 @@ pub struct Pool<T> {
 impl<T> Pool<T> {
     /// Runs `work` with a buffer from the pool. The buffer still has its previous contents.
     pub(crate) fn with<R>(&self, work: impl FnOnce(&mut T) -> R) -> R {
-        let used = self.free().pop();
+        let used = self.free.lock().pop();
         let mut buffer = used.unwrap_or_else(self.make);
         let outcome = work(&mut buffer);
-        self.free().push(buffer);
+        self.free.lock().push(buffer);
         outcome
-    }
-
-    fn free(&self) -> MutexGuard<'_, Vec<T>> {
-        self.free.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -4,11 +4,12 @@ use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bellwether_statefile::chunk::is_zero;
 use bellwether_statefile::{MemoryRegion, PAGE_SIZE};
+use parking_lot::{Mutex, MutexGuard};
 use rustix::fs::{FallocateFlags, MemfdFlags, SealFlags, SeekFrom};
 use rustix::io::Errno;
 use vm_memory::{
@@ -315,7 +316,7 @@ impl GuestRam {
 
     /// The state of each 2 MiB of the memfd. A running guest's memory is collapsed or freed only under this lock.
     pub(crate) fn lock_blocks(&self) -> MutexGuard<'_, Vec<Block>> {
-        self.blocks.lock().unwrap_or_else(PoisonError::into_inner)
+        self.blocks.lock()
     }
 
     /// How many pages of the 2 MiB at `offset` in a region are in the host's memory.

@@ -1,9 +1,9 @@
 //! A rate limiter, and a stop signal that interrupts its waits.
 
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bellwether_types::rate::Bucket;
+use parking_lot::{Condvar, Mutex};
 
 /// Tells several threads to stop, and interrupts their waits.
 #[derive(Debug, Default)]
@@ -14,22 +14,19 @@ pub struct StopSignal {
 
 impl StopSignal {
     pub fn set(&self) {
-        *self.lock() = true;
+        *self.set.lock() = true;
         self.changed.notify_all();
     }
 
     pub fn is_set(&self) -> bool {
-        *self.lock()
+        *self.set.lock()
     }
 
     /// Waits up to `longest` for the signal. Returns true if it is set.
     pub fn wait(&self, longest: Duration) -> bool {
-        let waited = self.changed.wait_timeout_while(self.lock(), longest, |set| !*set);
-        *waited.unwrap_or_else(PoisonError::into_inner).0
-    }
-
-    fn lock(&self) -> MutexGuard<'_, bool> {
-        self.set.lock().unwrap_or_else(PoisonError::into_inner)
+        let mut set = self.set.lock();
+        self.changed.wait_while_for(&mut set, |set| !*set, longest);
+        *set
     }
 }
 
@@ -53,7 +50,7 @@ impl RateLimit {
     /// Reserves `bytes` and waits until the rate allows them. Returns false if `stop` is set.
     pub fn take(&self, bytes: u64, stop: &StopSignal) -> bool {
         let now = self.begun.elapsed();
-        let wait = self.bucket.lock().unwrap_or_else(PoisonError::into_inner).reserve(now, bytes);
+        let wait = self.bucket.lock().reserve(now, bytes);
         if wait.is_zero() { !stop.is_set() } else { !stop.wait(wait) }
     }
 }

@@ -7,11 +7,11 @@
 //! `SEEK_HOLE` is not used: it scans allocated memory page by page up to the next hole, which would delay the first
 //! write. The price is that a hole inside a 256 KiB chunk with data is read, and reading it allocates it.
 
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bellwether_statefile::{CHUNK_SIZE, GROUP_CHUNKS, Layout, StateFileError, StateFileWriter};
+use parking_lot::Mutex;
 
 use crate::ram::{Content, GuestRam, MappedRegion, RamError};
 use crate::workers::{self, Caller};
@@ -124,20 +124,16 @@ impl Save<'_> {
                 Ok(Some(())) => {}
                 Ok(None) => return Ok(()),
                 Err(error) => {
-                    *self.lock() = None;
+                    *self.position.lock() = None;
                     return Err(error);
                 }
             }
         }
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, Option<u64>> {
-        self.position.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
-    }
-
     /// Takes the next group of chunks that contains data. Returns `None` if none is left, or if the save has failed.
     fn next_group(&self) -> Result<Option<Group>, SaveError> {
-        let mut position = self.lock();
+        let mut position = self.position.lock();
         let Some(from) = *position else { return Ok(None) };
         *position = None;
         let Some(data) = self.ram.next_data(from..self.ram.size())? else { return Ok(None) };

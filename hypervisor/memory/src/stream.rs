@@ -11,11 +11,12 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, BufRead};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
 use bellwether_statefile::{AlignedBuf, CHUNK_SIZE, GROUP_CHUNKS, PAGE_SIZE, chunk};
+use parking_lot::Mutex;
 
 use crate::dirty::PageSet;
 use crate::huge::{HUGE_PAGE, HugePages};
@@ -164,7 +165,7 @@ impl<S: BatchSink + Send> BatchSender<S> {
         let tally = Tally::default();
         let (free, next) = (Mutex::new(streams.iter_mut()), AtomicUsize::new(0));
         workers::run("send", threads, Caller::Works, || {
-            let Some(this) = free.lock().unwrap_or_else(PoisonError::into_inner).next() else {
+            let Some(this) = free.lock().next() else {
                 return Ok(());
             };
             while !copier.stop.is_set()
@@ -176,7 +177,7 @@ impl<S: BatchSink + Send> BatchSender<S> {
             Ok::<_, PreCopyError>(())
         })?;
         let done = next.into_inner().min(parts.len());
-        let (stats, ..) = tally.0.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let (stats, ..) = tally.0.into_inner();
         let stats = RoundStats { is_whole: done == parts.len(), ..stats };
         Ok((stats, done))
     }
@@ -225,7 +226,7 @@ struct Tally(Mutex<(RoundStats, i32, Option<Instant>)>);
 
 impl Tally {
     fn count(&self, streams: i32, pages: u64) {
-        let (stats, sending, since) = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let (stats, sending, since) = &mut *self.0.lock();
         stats.pages += pages;
         stats.bytes += pages * PAGE_SIZE;
         stats.busy += since.map(|at| at.elapsed()).unwrap_or_default();

@@ -6,10 +6,10 @@
 use std::fs::OpenOptions;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
-use std::sync::{Mutex, PoisonError};
 
 use linux_raw_sys::general as sys;
 use linux_raw_sys::ioctl;
+use parking_lot::Mutex;
 
 /// `_IO(0xAA, 0x00)` on `/dev/userfaultfd`: gives a userfaultfd; the argument is its flags.
 const USERFAULTFD_IOC_NEW: libc::c_ulong = 0xAA00;
@@ -49,7 +49,7 @@ impl Userfaultfd {
     /// Returns a descriptor that was opened in advance for use inside the jail. If there is none, opens and initialises
     /// a new one.
     pub fn open() -> io::Result<Self> {
-        let reserved = RESERVED.lock().unwrap_or_else(PoisonError::into_inner).pop();
+        let reserved = RESERVED.lock().pop();
         reserved.map_or_else(Self::open_new, Ok)
     }
 
@@ -58,7 +58,7 @@ impl Userfaultfd {
     /// exists only since Linux 6.1.
     pub(crate) fn reserve() -> io::Result<()> {
         let opened = (0..RESERVED_MAX).map(|_| Self::open_new()).collect::<io::Result<_>>()?;
-        *RESERVED.lock().unwrap_or_else(PoisonError::into_inner) = opened;
+        *RESERVED.lock() = opened;
         Ok(())
     }
 

@@ -40,7 +40,9 @@ pub(crate) fn run<E: Send>(
 #[cfg(test)]
 mod tests {
     use std::collections::HashSet;
-    use std::sync::{Barrier, Mutex};
+    use std::sync::Barrier;
+
+    use parking_lot::Mutex;
 
     use super::*;
 
@@ -50,11 +52,11 @@ mod tests {
             let (all, seen) = (Barrier::new(3), Mutex::new(HashSet::new()));
             let work = || {
                 all.wait();
-                seen.lock().unwrap().insert(thread::current().id());
+                seen.lock().insert(thread::current().id());
                 Ok::<(), ()>(())
             };
             run("workers", 3, caller, work).unwrap();
-            let seen = seen.into_inner().unwrap();
+            let seen = seen.into_inner();
             assert_eq!(seen.len(), 3);
             assert_eq!(seen.contains(&thread::current().id()), is_among_them);
         }

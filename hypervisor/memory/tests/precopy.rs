@@ -1,13 +1,14 @@
 //! Pre-copy of memory that keeps changing: the restored memory equals the memory at the moment of the pause.
 
 use std::os::fd::AsRawFd;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::thread;
 
 use bellwether_memory::*;
 use bellwether_statefile::*;
 use bellwether_types::{Epoch, VmId};
+use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::{Rng, RngExt, SeedableRng};
 use tempfile::TempDir;
@@ -109,7 +110,7 @@ impl Copying {
         &mut self,
         work: impl FnOnce(&Copier<'_>, &StateFileWriter, &mut PageSet) -> T,
     ) -> T {
-        let on_piece = |piece| self.pieces.lock().unwrap().push(piece);
+        let on_piece = |piece| self.pieces.lock().push(piece);
         let copier = Copier {
             ram: &self.ram,
             log: Some(&NoGuest),
@@ -146,7 +147,7 @@ impl Copying {
 
     /// The pieces announced since the last call.
     fn take_pieces(&self) -> Vec<Piece> {
-        std::mem::take(&mut self.pieces.lock().unwrap())
+        std::mem::take(&mut self.pieces.lock())
     }
 
     /// Seals the file, restores it into new memory, and returns that memory's contents.
@@ -297,11 +298,7 @@ fn untouched_memory_stays_untouched() {
     let stats = copying.round_zero();
     assert_eq!((stats.pages, stats.bytes), (1, PAGE));
     assert_eq!(ram.resident_bytes().unwrap(), PAGE, "a copy must not allocate holes");
-    assert_eq!(
-        copying.pieces.lock().unwrap().len(),
-        2,
-        "one piece for the page, one for the last group"
-    );
+    assert_eq!(copying.pieces.lock().len(), 2, "one piece for the page, one for the last group");
     assert_eq!(copying.next_round().pages, 0);
 }
 

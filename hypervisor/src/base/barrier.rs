@@ -12,9 +12,10 @@
 //! [`Ticket`].
 
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::{Condvar, Mutex};
 use virtio_queue::{Queue, QueueT};
 
 use crate::GuestMemory;
@@ -55,7 +56,7 @@ pub struct Barrier {
 
 impl Barrier {
     pub fn register(&self, outlet: &Arc<impl Outlet + 'static>) {
-        let mut outlets = self.outlets.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut outlets = self.outlets.lock();
         outlets.retain(|it| it.strong_count() > 0);
         outlets.push(Arc::downgrade(outlet) as _);
     }
@@ -95,7 +96,7 @@ impl Barrier {
 
     /// Begins a sync, and closes the barrier if it was open. The gate must be frozen.
     pub fn cut(&self) {
-        *self.is_wanted.lock().unwrap_or_else(PoisonError::into_inner) = false;
+        *self.is_wanted.lock() = false;
         self.cuts.fetch_add(1, Ordering::SeqCst);
         let is_first = self.state.swap(SENT, Ordering::SeqCst) == OPEN;
         self.outlets().for_each(|it| it.cut(is_first));
@@ -120,18 +121,18 @@ impl Barrier {
     }
 
     pub fn ask_for_sync(&self) {
-        *self.is_wanted.lock().unwrap_or_else(PoisonError::into_inner) = true;
+        *self.is_wanted.lock() = true;
         self.wanted.notify_all();
     }
 
     /// Waits until a sync is asked for, or for `longest`.
     pub fn wait_wanted(&self, longest: Duration) {
-        let is_wanted = self.is_wanted.lock().unwrap_or_else(PoisonError::into_inner);
-        drop(self.wanted.wait_timeout_while(is_wanted, longest, |is_wanted| !*is_wanted));
+        let mut is_wanted = self.is_wanted.lock();
+        self.wanted.wait_while_for(&mut is_wanted, |is_wanted| !*is_wanted, longest);
     }
 
     fn outlets(&self) -> impl Iterator<Item = Arc<dyn Outlet>> {
-        let outlets = self.outlets.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let outlets = self.outlets.lock().clone();
         outlets.into_iter().filter_map(|it| it.upgrade())
     }
 }

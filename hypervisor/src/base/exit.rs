@@ -1,10 +1,11 @@
 //! Records why the VMM exited, in a file next to its socket. The file is written atomically.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::OnceLock;
 
 use bellwether_broker::fs;
 use bellwether_types::VmmReason;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::base::clock;
@@ -75,7 +76,7 @@ pub fn install(path: &Path) {
 /// Updates the VM ID, epoch and state that a later exit record will contain.
 pub fn note(vm_id: &str, epoch: u64, state: &str) {
     if let Some(recorder) = RECORDER.get() {
-        let mut last = recorder.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = recorder.last.lock();
         (last.vm_id, last.epoch, last.state) = (vm_id.to_owned(), epoch, state.to_owned());
     }
 }

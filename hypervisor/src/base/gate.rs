@@ -19,9 +19,11 @@
 //! enter, and neither the guest nor its devices are told. The *brake* does the same for the vCPUs alone.
 
 use std::cell::Cell;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use crate::base::barrier::Barrier;
 use crate::base::clock;
@@ -132,7 +134,7 @@ impl Frozen<'_> {
 
 impl Drop for Frozen<'_> {
     fn drop(&mut self) {
-        let mut inside = self.gate.lock();
+        let mut inside = self.gate.inside.lock();
         inside.are_vcpus_frozen = false;
         self.gate.are_devices_frozen.store(false, Ordering::SeqCst);
         drop(inside);
@@ -181,7 +183,7 @@ impl Gate {
     /// before.
     pub fn hold(&self, reason: Hold) -> bool {
         let before = {
-            let _inside = self.lock();
+            let _inside = self.inside.lock();
             self.holds.fetch_or(reason as u32, Ordering::SeqCst)
         };
         // Kick the vCPUs after unlocking. A vCPU that has already entered the gate gets the kick, and one that comes
@@ -193,7 +195,7 @@ impl Gate {
     /// Like `hold`, but only if no other hold is set. Returns true if the gate was open.
     pub fn hold_if_open(&self, reason: Hold) -> bool {
         let was_open = {
-            let _inside = self.lock();
+            let _inside = self.inside.lock();
             self.holds
                 .compare_exchange(0, reason as u32, Ordering::SeqCst, Ordering::SeqCst)
                 .is_ok()
@@ -214,7 +216,7 @@ impl Gate {
     /// Releases the hold `reason`, and opens the gate if no other hold remains. Returns true if that hold was set.
     pub fn release(&self, reason: Hold) -> bool {
         let before = {
-            let mut inside = self.lock();
+            let mut inside = self.inside.lock();
             if !self.is_open() {
                 inside.first_entry_ns = None;
             }
@@ -239,12 +241,12 @@ impl Gate {
         };
         let mut frozen = Frozen { gate: self, since: Instant::now() };
         {
-            let _inside = self.lock();
+            let _inside = self.inside.lock();
             self.are_devices_frozen.store(true, Ordering::SeqCst);
         }
         wait(|inside| inside.disks == 0)?;
         frozen.since = Instant::now();
-        self.lock().are_vcpus_frozen = true;
+        self.inside.lock().are_vcpus_frozen = true;
         self.kick_vcpus();
         wait(|inside| inside.vcpus == 0)?;
         Some(frozen)
@@ -252,8 +254,12 @@ impl Gate {
 
     /// Stops the vCPUs without waiting for them, or lets them continue.
     pub fn set_braked(&self, is_braked: bool) {
-        self.lock().is_braked = is_braked;
-        if is_braked { self.kick_vcpus() } else { self.changed.notify_all() }
+        self.inside.lock().is_braked = is_braked;
+        if is_braked {
+            self.kick_vcpus();
+        } else {
+            self.changed.notify_all();
+        }
     }
 
     /// Whether a freeze waits for the devices. They must take no more requests, and leave.
@@ -271,7 +277,7 @@ impl Gate {
 
     /// Whether the gate has ever been open.
     pub fn has_opened(&self) -> bool {
-        self.lock().opening > 0
+        self.inside.lock().opening > 0
     }
 
     /// Whether disk I/O may be submitted now. If `despite` names a hold, that hold does not count.
@@ -312,14 +318,14 @@ impl Gate {
         // once the guest is fully paused.
         let pass = Pass { gate: self, who: Entrant::Vcpu, opening };
         self.wake_devices(opening);
-        self.lock().first_entry_ns.get_or_insert_with(clock::boottime_ns);
+        self.inside.lock().first_entry_ns.get_or_insert_with(clock::boottime_ns);
         self.changed.notify_all();
         pass
     }
 
     /// Wakes the devices, once each time that the gate opens. Other vCPUs block here until that is done.
     fn wake_devices(&self, opening: u64) {
-        let mut woken = self.woken.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut woken = self.woken.lock();
         if *woken < opening {
             self.wake.get().into_iter().for_each(|wake| wake());
             *woken = opening;
@@ -359,14 +365,14 @@ impl Gate {
 
     /// Whether no vCPU is in the guest and no disk request is outstanding.
     pub fn is_still(&self) -> bool {
-        let inside = self.lock();
+        let inside = self.inside.lock();
         inside.vcpus == 0 && inside.disks == 0
     }
 
     /// The CLOCK_BOOTTIME since which the guest has been running, or `None` while it is paused. A long wait for its
     /// standby counts like a pause that has just ended.
     pub fn open_since(&self) -> Option<u64> {
-        let inside = self.lock();
+        let inside = self.inside.lock();
         inside
             .first_entry_ns
             .filter(|_| self.is_open())
@@ -376,34 +382,31 @@ impl Gate {
     /// Waits until a vCPU has entered the guest. Returns the CLOCK_BOOTTIME of that entry.
     pub fn wait_entered(&self, longest: Duration) -> Option<u64> {
         self.wait_until(longest, |inside| inside.first_entry_ns.is_some() || !self.is_open());
-        self.lock().first_entry_ns
+        self.inside.lock().first_entry_ns
     }
 
     fn wait_until(&self, longest: Duration, done: impl Fn(&Inside) -> bool) -> bool {
         let deadline = Instant::now() + longest;
-        let mut inside = self.lock();
+        let mut inside = self.inside.lock();
         loop {
             if done(&inside) {
                 return true;
             }
             let Some(left) = deadline.checked_duration_since(Instant::now()) else { return false };
-            let result = self.changed.wait_timeout(inside, left);
-            inside = result.unwrap_or_else(PoisonError::into_inner).0;
+            self.changed.wait_for(&mut inside, left);
         }
     }
 
     fn wait_while(&self, waits: impl FnMut(&mut Inside) -> bool) -> MutexGuard<'_, Inside> {
-        self.changed.wait_while(self.lock(), waits).unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Inside> {
-        self.inside.lock().unwrap_or_else(PoisonError::into_inner)
+        let mut inside = self.inside.lock();
+        self.changed.wait_while(&mut inside, waits);
+        inside
     }
 }
 
 impl Drop for Pass<'_> {
     fn drop(&mut self) {
-        let mut inside = self.gate.lock();
+        let mut inside = self.gate.inside.lock();
         match self.who {
             Entrant::Vcpu => {
                 inside.vcpus -= 1;

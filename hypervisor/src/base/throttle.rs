@@ -9,11 +9,12 @@
 //! Throttling ends when its [`ThrottleGuard`] is dropped or the pre-copy is aborted.
 
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use std::{io, thread};
 
 use bellwether_memory::StopSignal;
+use parking_lot::{Condvar, Mutex};
 
 use crate::base::clock;
 use crate::base::gate::Kick;
@@ -37,8 +38,7 @@ impl VcpuThrottle {
 
     /// Blocks while the throttle is engaged. A vCPU calls it before it enters the guest.
     pub fn pass(&self) {
-        let waited = self.changed.wait_while(self.lock(), |engaged| *engaged);
-        drop(waited.unwrap_or_else(PoisonError::into_inner));
+        self.changed.wait_while(&mut self.engaged.lock(), |engaged| *engaged);
     }
 
     /// CLOCK_BOOTTIME when the throttle last stopped the vCPUs, or 0 if it never has.
@@ -48,7 +48,7 @@ impl VcpuThrottle {
 
     fn engage(&self) {
         self.engaged_at_ns.store(clock::boottime_ns(), Ordering::Relaxed);
-        *self.lock() = true;
+        *self.engaged.lock() = true;
         // A vCPU that has just returned from `pass` may miss this kick. It is then stopped in the next throttling
         // cycle.
         if let Some(kick) = self.kick.get() {
@@ -57,12 +57,8 @@ impl VcpuThrottle {
     }
 
     fn release(&self) {
-        *self.lock() = false;
+        *self.engaged.lock() = false;
         self.changed.notify_all();
-    }
-
-    fn lock(&self) -> MutexGuard<'_, bool> {
-        self.engaged.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -3,8 +3,9 @@
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{self, Write};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::base::barrier::Outlet;
@@ -60,7 +61,7 @@ impl Console {
 
     /// The output from position `from` on, at most `max` bytes.
     pub fn read(&self, from: u64, max: usize) -> Chunk {
-        let ring = self.lock();
+        let ring = self.ring.lock();
         let start = ring.end - ring.bytes.len() as u64;
         let dropped = start.saturating_sub(from);
         let from = from.max(start).min(ring.end);
@@ -76,22 +77,22 @@ impl Console {
 
     /// Writes the unfinished last line to the file.
     pub fn flush(&self) {
-        self.lock().flush_line();
+        self.ring.lock().flush_line();
     }
 
     /// Flushes the file, and tells the readers that the output has ended.
     pub fn close(&self) {
         self.flush();
-        self.lock().is_closed = true;
+        self.ring.lock().is_closed = true;
         self.changed.send_modify(|_| {});
     }
 
     pub fn is_closed(&self) -> bool {
-        self.lock().is_closed
+        self.ring.lock().is_closed
     }
 
     pub(crate) fn push(&self, bytes: &[u8]) {
-        let mut ring = self.lock();
+        let mut ring = self.ring.lock();
         if let Some((held, _)) = &mut ring.held {
             held.extend(bytes.iter().take(HELD_BYTES_MAX - held.len()));
             return;
@@ -100,21 +101,17 @@ impl Console {
         drop(ring);
         self.changed.send_replace(end);
     }
-
-    fn lock(&self) -> MutexGuard<'_, Ring> {
-        self.ring.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Outlet for Console {
     fn cut(&self, _: bool) {
-        let mut ring = self.lock();
+        let mut ring = self.ring.lock();
         let (held, covered) = ring.held.get_or_insert_default();
         *covered = held.len();
     }
 
     fn release(&self, is_open: bool) {
-        let mut ring = self.lock();
+        let mut ring = self.ring.lock();
         let Some((mut held, covered)) = ring.held.take() else { return };
         let rest = held.split_off(if is_open { held.len() } else { covered });
         ring.held = (!is_open).then_some((rest, 0));

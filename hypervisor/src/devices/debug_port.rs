@@ -1,7 +1,6 @@
 //! The firmware debug port (Bochs, QEMU). Its output goes to the VMM's log at debug level.
 
-use std::sync::{Mutex, PoisonError};
-
+use parking_lot::Mutex;
 use tracing::Level;
 
 use super::PortDevice;
@@ -26,7 +25,7 @@ impl PortDevice for DebugPort {
     }
 
     fn write(&self, _offset: u16, data: &[u8]) -> Option<GuestEnd> {
-        let mut line = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut line = self.0.lock();
         for &byte in data {
             if byte != b'\n' {
                 line.push(byte);

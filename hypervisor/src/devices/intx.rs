@@ -1,6 +1,6 @@
 //! The configuration space and interrupt pin of a PCI function that uses legacy (INTx) interrupts.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use parking_lot::{Mutex, MutexGuard};
 
 use super::line::Line;
 use super::pci::ConfigSpace;
@@ -18,7 +18,7 @@ impl IntxFunction {
     }
 
     pub fn config(&self) -> MutexGuard<'_, ConfigSpace> {
-        self.config.lock().unwrap_or_else(PoisonError::into_inner)
+        self.config.lock()
     }
 
     pub fn write_config(&self, register: u8, data: &[u8]) {

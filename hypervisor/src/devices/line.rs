@@ -8,8 +8,10 @@
 //! An IRQ is high while any line that reaches it is. Levels are not saved: each device sets its line again when it is
 //! restored, which happens before the interrupt controllers are restored.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use parking_lot::Mutex;
 
 use crate::kvm::IrqRouter;
 
@@ -39,7 +41,7 @@ impl Line {
         let Some((interrupts, input)) = &self.wire else {
             return self.level.store(level, Ordering::SeqCst);
         };
-        let mut wiring = interrupts.lock();
+        let mut wiring = interrupts.wiring.lock();
         if self.level.swap(level, Ordering::SeqCst) != level {
             let raised = &mut wiring.raised[*input];
             *raised = if level { *raised + 1 } else { *raised - 1 };
@@ -101,7 +103,7 @@ impl Interrupts {
 
     /// Connects each PIRQ to an ISA IRQ, or to none.
     pub fn route(&self, routes: [Option<u8>; PIRQS]) {
-        let mut wiring = self.lock();
+        let mut wiring = self.wiring.lock();
         wiring.routes = routes;
         self.update(&mut wiring);
     }
@@ -120,10 +122,6 @@ impl Interrupts {
                 (self.set_irq)(u32::from(irq), is_high);
             }
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Wiring> {
-        self.wiring.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -14,13 +14,14 @@
 //! sees a write complete only once the data is on the disk.
 
 use std::io::{self, ErrorKind};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::Instant;
 
 use bellwether_statefile::AlignedBuf;
 use bellwether_types::vm::NVRAM_BYTES;
+use parking_lot::Mutex;
 
 use crate::base::barrier::{Outlet, Ticket};
 use crate::base::gate::Hold;
@@ -59,16 +60,10 @@ struct HeldWrite {
     ticket: Mutex<Option<Ticket>>,
 }
 
-impl HeldWrite {
-    fn ticket(&self) -> MutexGuard<'_, Option<Ticket>> {
-        self.ticket.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
 impl Outlet for HeldWrite {
     fn release(&self, _: bool) {
         let gate = self.faults.gate();
-        if self.ticket().is_some_and(|it| gate.barrier.admits(it)) {
+        if self.ticket.lock().is_some_and(|it| gate.barrier.admits(it)) {
             gate.release(Hold::Standby);
         }
     }
@@ -86,7 +81,7 @@ impl Nvram {
 
     /// Fails with `WouldBlock`, and pauses the guest, until any standby has the data that a vCPU is about to write.
     pub fn await_standby(&self) -> io::Result<()> {
-        let (gate, mut ticket) = (self.faults.gate(), self.held.ticket());
+        let (gate, mut ticket) = (self.faults.gate(), self.held.ticket.lock());
         if ticket.take().is_some_and(|it| gate.barrier.admits(it)) {
             return Ok(());
         }

@@ -1,9 +1,10 @@
 //! The VMM's cached status, readable even while the driver is busy. The driver writes it and the API reads it.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bellwether_memory::LazyRestore;
 use bellwether_types::{FencingMethod, Handover, PausePromise, VmmReason};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use crate::base::exit;
@@ -131,7 +132,7 @@ impl Default for StatusCache {
 
 impl StatusCache {
     pub fn view(&self) -> MutexGuard<'_, View> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Changes the cached status, and notifies waiters. Also updates the VM ID, epoch and state that the exit file will

@@ -10,10 +10,12 @@
 //! (`storage-silent`) while there is neither a lease nor a recent write to the claim.
 
 use std::os::fd::{AsFd, OwnedFd};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use std::{io, thread};
+
+use parking_lot::Mutex;
 
 pub use bellwether_lease::{Arbiter, LeaseValidity, judge};
 use bellwether_lease::{LeasePage, LeaseView, promise};
@@ -205,7 +207,7 @@ impl LeaseGuard {
                 "guest paused by the lease check"
             );
         } else {
-            let _telling = self.telling.lock().unwrap_or_else(PoisonError::into_inner);
+            let _telling = self.telling.lock();
             if !self.tell(false) {
                 // The lease page still says that the guest is paused, so keep it paused. Otherwise the fencer would
                 // mistake a running guest for a paused one.
@@ -219,7 +221,7 @@ impl LeaseGuard {
     /// Once no vCPU is in the guest and no disk request is outstanding, sets the lease page's "held" flag. The flag
     /// tells the fencer that it need not kill this VMM. Neither vCPUs nor disk I/O restart until the flag is cleared.
     fn report_if_stopped(&self) {
-        let _telling = self.telling.lock().unwrap_or_else(PoisonError::into_inner);
+        let _telling = self.telling.lock();
         if self.gate.is_held(Hold::Lease) && self.gate.is_still() {
             self.tell(true);
             if !self.gate.is_held(Hold::NotStarted) && !self.gate.is_held(Hold::Unlocked) {

@@ -16,8 +16,9 @@
 //! The lease time can change when the server restarts. A shorter one applies at once, and a longer one applies from the
 //! next successful write.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 use crate::base::clock;
 
@@ -66,7 +67,7 @@ impl Silence {
 
     /// Records the NFS server's current lease time. Returns true if it has changed.
     pub fn set_lease(&self, lease: Duration) -> bool {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.longest = state.longest.min(longest(lease));
         std::mem::replace(&mut state.lease, lease) != lease
     }
@@ -75,7 +76,7 @@ impl Silence {
     /// [`ServerContact`]. It runs with the state's mutex held, so a concurrent `check` cannot come between the update
     /// and the callback.
     pub fn record_write(&self, begun_ns: u64, then: impl FnOnce(ServerContact)) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if begun_ns > state.last_write_ns {
             (state.last_write_ns, state.longest) = (begun_ns, longest(state.lease));
         }
@@ -84,7 +85,7 @@ impl Silence {
 
     /// Returns the current [`ServerContact`]. It is first passed to the callback `then`, which runs under the lock.
     pub fn check(&self, then: impl FnOnce(ServerContact)) -> ServerContact {
-        let state = self.lock();
+        let state = self.state.lock();
         let contact = state.judge();
         then(contact);
         contact
@@ -93,12 +94,8 @@ impl Silence {
     /// Whether the claim was written recently enough to start a guest. Each successful write lets the guest run for a
     /// limited time, and at least half of that time must remain.
     pub fn is_fresh(&self) -> bool {
-        let state = self.lock();
+        let state = self.state.lock();
         matches!(state.judge(), ServerContact::For(left) if left >= state.longest / 2)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -6,14 +6,15 @@
 //! returns.
 
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use bellwether_memory::{DirtyLog, DirtyWords};
 use kvm_bindings::{
     KVM_CAP_MANUAL_DIRTY_LOG_PROTECT2, KVM_DIRTY_LOG_INITIALLY_SET,
     KVM_DIRTY_LOG_MANUAL_PROTECT_ENABLE, kvm_enable_cap,
 };
+use parking_lot::Mutex;
 
 use super::slots::Slots;
 use super::vm::Vm;
@@ -95,7 +96,7 @@ impl KvmDirtyLog {
 
 impl DirtyLog for KvmDirtyLog {
     fn collect(&self, region: usize) -> io::Result<DirtyWords> {
-        let mut copy = self.copy.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut copy = self.copy.lock();
         self.slots.collect(region, &mut copy)
     }
 

@@ -3,13 +3,14 @@
 //! The kernel accepts only the whole table, which is slow (milliseconds on some hosts), so changes are staged and
 //! committed in batches.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use kvm_bindings::{
     KVM_IRQ_ROUTING_IRQCHIP, KVM_IRQ_ROUTING_MSI, KVM_IRQCHIP_IOAPIC, KVM_IRQCHIP_PIC_MASTER,
     KVM_IRQCHIP_PIC_SLAVE, KvmIrqRouting, kvm_irq_routing_entry,
 };
 use kvm_ioctls::VmFd;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use vmm_sys_util::eventfd::EventFd;
 
@@ -48,7 +49,7 @@ impl IrqRouter {
     /// Allocates a GSI for one MSI vector, which `event` injects. It has no route yet.
     pub fn add_msi(&self, event: &EventFd) -> Result<u32, KvmError> {
         let gsi = {
-            let mut table = self.lock();
+            let mut table = self.table.lock();
             table.free.pop().unwrap_or_else(|| {
                 table.messages.push(None);
                 MSI_GSI_FIRST - 1 + u32::try_from(table.messages.len()).unwrap_or(u32::MAX)
@@ -65,7 +66,7 @@ impl IrqRouter {
             return;
         }
         self.stage(gsi, None);
-        self.lock().free.push(gsi);
+        self.table.lock().free.push(gsi);
     }
 
     /// Registers `event` as an irqfd that injects an edge on `gsi`.
@@ -80,7 +81,7 @@ impl IrqRouter {
 
     /// Stages the route of an MSI GSI. It takes effect with [`Self::commit`].
     pub fn stage(&self, gsi: u32, message: Option<MsiMessage>) {
-        let mut table = self.lock();
+        let mut table = self.table.lock();
         let slot = gsi.checked_sub(MSI_GSI_FIRST).map(|index| index as usize);
         if let Some(slot) = slot.and_then(|index| table.messages.get_mut(index))
             && *slot != message
@@ -92,7 +93,7 @@ impl IrqRouter {
 
     /// Applies all staged routes with one ioctl. Does nothing if none has changed.
     pub fn commit(&self) -> Result<(), KvmError> {
-        let mut table = self.lock();
+        let mut table = self.table.lock();
         if !table.changed {
             return Ok(());
         }
@@ -108,10 +109,6 @@ impl IrqRouter {
         self.fd.set_gsi_routing(&routing).map_err(call("set the interrupt routing"))?;
         table.changed = false;
         Ok(())
-    }
-
-    fn lock(&self) -> std::sync::MutexGuard<'_, Table> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

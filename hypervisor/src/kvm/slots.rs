@@ -9,12 +9,13 @@
 
 use std::io;
 use std::ops::Range;
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::Arc;
 
 use bellwether_memory::{DirtyWords, GuestRam, dirty_words};
 use bellwether_statefile::PAGE_SIZE;
 use kvm_bindings::{KVM_MEM_LOG_DIRTY_PAGES, KVM_MEM_READONLY, kvm_userspace_memory_region};
 use kvm_ioctls::VmFd;
+use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use vm_memory::GuestMemoryBackend;
 use vm_memory::bitmap::Bitmap;
 
@@ -215,11 +216,11 @@ impl Slots {
     }
 
     fn read(&self) -> RwLockReadGuard<'_, Table> {
-        self.table.read().unwrap_or_else(PoisonError::into_inner)
+        self.table.read()
     }
 
     fn write(&self) -> RwLockWriteGuard<'_, Table> {
-        self.table.write().unwrap_or_else(PoisonError::into_inner)
+        self.table.write()
     }
 }
 

@@ -7,10 +7,11 @@
 //! An added vCPU starts only once the guest has read its register. Firmware would otherwise wake more CPUs than it
 //! expects, and hang.
 
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use bellwether_memory::GuestRam;
 use bellwether_types::vm::Spec;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::base::layout::{GROWTH_EVENT, GROWTH_PORT, Room};
@@ -48,12 +49,12 @@ impl Growth {
     }
 
     pub fn size(&self) -> SizeV1 {
-        *self.lock()
+        *self.size.lock()
     }
 
     /// Grows to at least this size, and tells the guest.
     pub fn grow(&self, vcpus: u32, memory_mib: u64) -> Result<(), MachineError> {
-        if self.enlarge(&mut self.lock(), vcpus, memory_mib)? {
+        if self.enlarge(&mut self.size.lock(), vcpus, memory_mib)? {
             tracing::info!(vcpus, memory_mib, "the VM has grown");
             self.acpi_pm.raise(GROWTH_EVENT);
         }
@@ -82,7 +83,7 @@ impl Growth {
 
     /// If this machine was built larger than the saved one, the guest is told. Call it after the GPEs are restored.
     pub fn restore(&self, saved: SizeV1) -> Result<(), MachineError> {
-        let size = &mut *self.lock();
+        let size = &mut *self.size.lock();
         self.enlarge(size, saved.vcpus, saved.memory_mib)?;
         size.started_vcpus = saved.started_vcpus.min(size.vcpus);
         self.sockets.get().inspect(|it| it.set_started(size.started_vcpus));
@@ -93,7 +94,7 @@ impl Growth {
     }
 
     fn start_vcpus(&self) -> u32 {
-        let size = &mut *self.lock();
+        let size = &mut *self.size.lock();
         if let Some(sockets) = self.sockets.get() {
             match sockets.start(size.started_vcpus..size.vcpus) {
                 Ok(()) => size.started_vcpus = size.vcpus,
@@ -101,10 +102,6 @@ impl Growth {
             }
         }
         size.started_vcpus
-    }
-
-    fn lock(&self) -> MutexGuard<'_, SizeV1> {
-        self.size.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -14,10 +14,11 @@ use std::io;
 use std::mem::replace;
 use std::panic::resume_unwind;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::thread::{self, JoinHandle};
 
 use bellwether_schedule::be_prompt;
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use crate::base::gate::{Gate, Hold};
 use crate::base::throttle::VcpuThrottle;
@@ -38,12 +39,6 @@ struct Started {
     changed: Condvar,
 }
 
-impl Started {
-    fn lock(&self) -> MutexGuard<'_, u32> {
-        self.count.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
 /// A handle that starts vCPUs which were created for a later hot-add.
 pub struct Sockets {
     vcpus: Vec<Arc<Mutex<Vcpu>>>,
@@ -53,14 +48,14 @@ pub struct Sockets {
 impl Sockets {
     /// The count can be lowered only before the gate first opens.
     pub fn set_started(&self, count: u32) {
-        *self.started.lock() = count;
+        *self.started.count.lock() = count;
         self.started.changed.notify_all();
     }
 
     /// Starts the next vCPUs, which then wait for an INIT.
     pub fn start(&self, ids: std::ops::Range<u32>) -> Result<(), KvmError> {
         for vcpu in &self.vcpus[ids.start as usize..ids.end as usize] {
-            vcpu.lock().unwrap_or_else(PoisonError::into_inner).await_init()?;
+            vcpu.lock().await_init()?;
         }
         self.set_started(ids.end);
         Ok(())
@@ -133,7 +128,7 @@ impl Vcpus {
 
     /// Locks each vCPU in order of ID. The gate must be closed, and the vCPUs must have left the guest.
     pub fn stopped(&self) -> impl Iterator<Item = MutexGuard<'_, Vcpu>> {
-        self.slots.iter().map(|slot| slot.vcpu.lock().unwrap_or_else(PoisonError::into_inner))
+        self.slots.iter().map(|slot| slot.vcpu.lock())
     }
 
     /// Runs `work` on each stopped vCPU, in parallel if there are many, and returns the results in order of ID. If a
@@ -146,7 +141,7 @@ impl Vcpus {
         let share = || {
             let mut done = Vec::new();
             while let Some(slot) = self.slots.get(next.fetch_add(1, Ordering::Relaxed)) {
-                let mut vcpu = slot.vcpu.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut vcpu = slot.vcpu.lock();
                 done.push((vcpu.id, work(&mut vcpu)));
             }
             done
@@ -200,15 +195,15 @@ impl Runner {
         loop {
             self.throttle.pass();
             let pass = self.gate.enter(|| self.run_page.set_immediate_exit(false));
-            if opening == 0 && *self.started.lock() <= self.id {
+            if opening == 0 && *self.started.count.lock() <= self.id {
                 drop(pass);
-                drop(
-                    self.started.changed.wait_while(self.started.lock(), |count| *count <= self.id),
-                );
+                self.started
+                    .changed
+                    .wait_while(&mut self.started.count.lock(), |count| *count <= self.id);
                 continue;
             }
             let end = {
-                let mut vcpu = self.vcpu.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut vcpu = self.vcpu.lock();
                 if replace(&mut opening, pass.opening) != pass.opening {
                     vcpu.note_paused();
                 }

@@ -5,10 +5,11 @@
 
 use std::io;
 use std::os::fd::OwnedFd;
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::OnceLock;
 
 use bellwether_broker::{Grants, Serve, Service, call, refused};
 use bellwether_types::VmId;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::cipher::random;
@@ -97,7 +98,7 @@ pub(crate) fn id_of_jailer() -> io::Result<Option<[u8; 8]>> {
 /// for the prefetch, so the cache saves it a call to the jailer during the downtime.
 pub(crate) fn derive_in_jailer(vm: VmId, derivation: Derivation) -> io::Result<Salted> {
     static LAST: Mutex<Option<(VmId, Derivation, Salted)>> = Mutex::new(None);
-    let mut last = LAST.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut last = LAST.lock();
     if let Some((_, _, key)) = last.filter(|it| (it.0, it.1) == (vm, derivation)) {
         return Ok(key);
     }

@@ -18,9 +18,9 @@
 use std::cell::RefCell;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bellwether_broker::fs::{self, Open};
+use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::SpaceReserve;
@@ -328,7 +328,7 @@ impl StateFileWriter {
             return Ok(None);
         }
         let mut e = Encoder::default();
-        self.segments().iter().for_each(|segment| segment.encode(&mut e));
+        self.segments.lock().iter().for_each(|segment| segment.encode(&mut e));
         self.append_table("writing the segment table", &e.into_bytes()).map(Some)
     }
 
@@ -351,10 +351,6 @@ impl StateFileWriter {
         let (Ok(tail) | Err(tail)) =
             self.tail.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take);
         place(tail)
-    }
-
-    fn segments(&self) -> MutexGuard<'_, SegmentTable> {
-        self.segments.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn put(&self, operation: &'static str, bytes: &[u8], at: u64) -> Result<(), StateFileError> {
@@ -500,7 +496,7 @@ impl MemoryWriter<'_> {
         let offset = self.writer.reserve(buffer.length(cipher.is_some()), PAGE_SIZE);
         let (bytes, segment) = buffer.finish(&header.identity, round, offset, cipher);
         self.writer.put("writing memory", bytes, offset)?;
-        self.writer.segments().insert(segment);
+        self.writer.segments.lock().insert(segment);
         Ok(segment)
     }
 

@@ -1,10 +1,11 @@
 //! A test fixture that runs the guest services for a fake VM, whose state the test sets.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bellwether_vmm::devices::guest_agent::{GuestServices, Pipe, Settings, Values, Vm};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
@@ -35,7 +36,7 @@ impl Rig {
     }
 
     pub fn set_running(&self, running_for: Option<Duration>) {
-        *self.running_for.lock().unwrap() = running_for;
+        *self.running_for.lock() = running_for;
     }
 
     pub fn has_ended(&self) -> bool {
@@ -49,7 +50,7 @@ impl Rig {
 
 impl Vm for Rig {
     fn running_for(&self) -> Option<Duration> {
-        *self.running_for.lock().unwrap()
+        *self.running_for.lock()
     }
 
     fn end(&self) -> bool {

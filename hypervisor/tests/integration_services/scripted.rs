@@ -1,9 +1,10 @@
 //! A fake guest agent, whose replies and delays the test sets.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::{Value, json};
 
 use super::rig::Rig;
@@ -33,7 +34,7 @@ impl Agent {
     }
 
     pub fn script(&self) -> MutexGuard<'_, Script> {
-        self.0.lock().unwrap()
+        self.0.lock()
     }
 
     pub fn returns(&self, command: &'static str, value: Value) {

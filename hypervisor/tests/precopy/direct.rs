@@ -37,7 +37,7 @@ impl Relay {
         let bandwidth = Arc::clone(&bytes_per_s);
         let task = tokio::spawn(async move {
             let bandwidth = &*bandwidth;
-            let (mut pairs, due) = (Vec::new(), &std::sync::Mutex::new(Instant::now()));
+            let (mut pairs, due) = (Vec::new(), &parking_lot::Mutex::new(Instant::now()));
             for _ in 0..STREAMS {
                 let from = listener.accept().await.unwrap().0;
                 pairs.push([
@@ -79,7 +79,7 @@ impl Relay {
 
 async fn copy_at(
     bytes_per_s: &AtomicU64,
-    due: &std::sync::Mutex<Instant>,
+    due: &parking_lot::Mutex<Instant>,
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
 ) -> std::io::Result<()> {
@@ -93,7 +93,7 @@ async fn copy_at(
         }
         to.write_all(&buffer[..bytes]).await?;
         let until = {
-            let mut due = due.lock().unwrap();
+            let mut due = due.lock();
             *due = (*due).max(Instant::now() - BURST)
                 + Duration::from_secs_f64(
                     bytes as f64 / bytes_per_s.load(Ordering::Relaxed) as f64,

@@ -7,11 +7,11 @@
 use std::fs;
 use std::path::Path;
 use std::process::Command;
-use std::sync::Mutex;
 
 use bellwether_backup::{
     BackupFile, Error, Location, Manifest, Progress, Repository, Retention, TimeZone,
 };
+use parking_lot::Mutex;
 use prost::Message;
 use tempfile::TempDir;
 
@@ -54,7 +54,7 @@ impl Backups {
         let starts = Mutex::new(Vec::new());
         let keep = |offset: u64, data: &[u8]| {
             assert!(offset + data.len() as u64 <= file.bytes, "data beyond the file's end");
-            starts.lock().unwrap().push((offset, data[..data.len().min(64)].to_vec()));
+            starts.lock().push((offset, data[..data.len().min(64)].to_vec()));
             Ok::<_, Error>(())
         };
         let last = reader.read_at(file.bytes.saturating_sub(9), 64);

@@ -4,13 +4,14 @@
 use std::io::{self, Write};
 use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bellwether_vmm::devices::saved::{decode, encode};
 use bellwether_vmm::devices::tpm::TpmV1;
 use bellwether_vmm::devices::tpm::crb::{self, Crb};
 use bellwether_vmm::devices::tpm::store::{COPY_BYTES, Medium, Store, StoreError};
 use bellwether_vmm::devices::tpm::swtpm::{self, Swtpm};
+use parking_lot::Mutex;
 
 use crate::Target;
 use crate::input::{Input, Seed, put};
@@ -95,12 +96,12 @@ impl Medium for Disk {
     }
 
     fn read(&self, offset: u64, data: &mut [u8]) -> io::Result<()> {
-        data.copy_from_slice(&self.0.lock().unwrap()[offset as usize..][..data.len()]);
+        data.copy_from_slice(&self.0.lock()[offset as usize..][..data.len()]);
         Ok(())
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.0.lock().unwrap()[offset as usize..][..data.len()].copy_from_slice(data);
+        self.0.lock()[offset as usize..][..data.len()].copy_from_slice(data);
         Ok(())
     }
 
@@ -119,7 +120,7 @@ fn disk(input: &mut Input<'_>) -> bool {
     for _ in 0..STEPS_MAX {
         let Some(copy) = input.step(2) else { break };
         let at = (copy * COPY_BYTES) as usize + input.below(12_000);
-        put(&mut disk.0.lock().unwrap(), at, input.bytes());
+        put(&mut disk.0.lock(), at, input.bytes());
         is_damaged[copy as usize] = true;
     }
     match Store::new(disk).load() {

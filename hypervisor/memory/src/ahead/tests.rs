@@ -108,7 +108,7 @@ fn read(file: &TailFile, piece: &Piece) -> Read {
 
 /// Copies a piece into memory. With `is_torn`, a segment's last page is recorded as loaded but is not copied.
 fn place(ahead: &Ahead, read: Read, is_torn: bool) {
-    let placed = &mut *ahead.placed();
+    let placed = &mut *ahead.placed.lock();
     match read {
         Read::Chunk(chunk, entry, bytes) => {
             ahead.place_chunk(placed, chunk, &entry, &bytes).unwrap();

@@ -147,8 +147,8 @@ impl Drop for Controls<'_> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Mutex;
 
+    use parking_lot::Mutex;
     use tokio::time::timeout;
     use tonic::Code;
 
@@ -160,17 +160,17 @@ mod tests {
 
     impl Queue {
         fn take(&self) -> Vec<(u32, bool)> {
-            std::mem::take(&mut self.0.lock().unwrap())
+            std::mem::take(&mut self.0.lock())
         }
     }
 
     impl Devices for Queue {
         fn has_room(&self) -> bool {
-            self.0.lock().unwrap().len() < 2
+            self.0.lock().len() < 2
         }
 
         fn key(&self, code: u32, is_down: bool) {
-            self.0.lock().unwrap().push((code, is_down));
+            self.0.lock().push((code, is_down));
         }
 
         fn pointer(&self, event: PointerEvent, _: (u32, u32)) {

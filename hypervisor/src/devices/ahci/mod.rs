@@ -21,9 +21,10 @@ pub use saved::{AhciV1, AtaV1, DeviceV1, DriveV1, PortV1, QueueErrorV1, Register
 
 use std::collections::BTreeMap;
 use std::mem::discriminant;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use bellwether_types::vm::DiskBus;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::block::{Block, Client, DiskController};
 use super::line::Line;
@@ -88,13 +89,13 @@ impl Ahci {
     }
 
     pub fn add_second_drive(&self) {
-        self.state().ports.insert(SECOND_CD_PORT, Port::cd_drive(SECOND_CD_PORT));
+        self.state.lock().ports.insert(SECOND_CD_PORT, Port::cd_drive(SECOND_CD_PORT));
     }
 
     /// Starts the waiting commands if the vCPU gate is open. Call this whenever the gate opens.
     pub fn wake(&self) {
         if let Some(_pass) = self.gate.try_enter(None) {
-            self.run(&mut self.state(), ..);
+            self.run(&mut self.state.lock(), ..);
         }
     }
 
@@ -105,7 +106,7 @@ impl Ahci {
     /// Starts the waiting commands of `ports`, and updates the interrupt line. The caller must have entered the vCPU
     /// gate.
     fn run(&self, state: &mut State, ports: impl std::ops::RangeBounds<u8>) {
-        if self.config().is_bus_master() {
+        if self.config.lock().is_bus_master() {
             state.ports.range_mut(ports).for_each(|(_, port)| port.run(&self.memory));
         }
         self.update_line(state);
@@ -114,7 +115,7 @@ impl Ahci {
     fn update_line(&self, state: &State) {
         let is_pending =
             state.is_interrupt_enabled && state.ports.values().any(Port::has_interrupt);
-        let mut config = self.config();
+        let mut config = self.config.lock();
         config.set_interrupt_status(is_pending);
         self.line.set(is_pending && !config.is_intx_disabled());
     }
@@ -131,7 +132,7 @@ impl Ahci {
         }
         drop(state);
         abandoned.iter().for_each(|it| it.disk.cancel());
-        let mut state = self.state();
+        let mut state = self.state.lock();
         for Abandoned { port, .. } in abandoned {
             state.ports.entry(port).and_modify(|it| it.draining = it.draining.saturating_sub(1));
         }
@@ -140,7 +141,7 @@ impl Ahci {
 
     /// Applies `change` to the port of `disk`, and waits for any disk requests that the port has abandoned.
     fn change_port(&self, disk: &Block, change: impl FnOnce(&mut Port)) -> MutexGuard<'_, State> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let abandoned = state.ports.get_mut(&port_of(disk)).and_then(|port| {
             let abandoned = port.abandon();
             change(port);
@@ -151,7 +152,7 @@ impl Ahci {
 
     /// Writes the bits of `mask` in one register.
     fn write(&self, offset: u64, value: u32, mask: u32) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let abandoned = match offset {
             GHC if value & GHC_RESET != 0 => {
                 state.is_interrupt_enabled = false;
@@ -171,14 +172,6 @@ impl Ahci {
             Some(number) => self.run(&mut state, number..=number),
             None => self.run(&mut state, ..),
         }
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn config(&self) -> MutexGuard<'_, ConfigSpace> {
-        self.config.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -217,7 +210,7 @@ fn port_of(block: &Block) -> u8 {
 impl DiskController for Ahci {
     fn attach(&self, disk: &Arc<Block>) {
         disk.set_client(self.this.clone());
-        let (number, mut state) = (port_of(disk), self.state());
+        let (number, mut state) = (port_of(disk), self.state.lock());
         let port =
             state.ports.entry(number).or_insert_with(|| Port::disk(number, Arc::clone(disk)));
         port.disk = Some(Arc::clone(disk));
@@ -251,7 +244,7 @@ impl DiskController for Ahci {
 impl Client for Ahci {
     fn complete(&self, tag: u32, is_ok: bool) {
         let [slot, number, ..] = tag.to_le_bytes();
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if let Some(port) = state.ports.get_mut(&number) {
             port.complete(&self.memory, slot, is_ok);
         }
@@ -261,13 +254,13 @@ impl Client for Ahci {
 
 impl PciDevice for Ahci {
     fn config_read(&self, register: u8, data: &mut [u8]) {
-        self.config().read(register, data);
+        self.config.lock().read(register, data);
     }
 
     fn config_write(&self, register: u8, data: &[u8]) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let is_cut_off = {
-            let mut config = self.config();
+            let mut config = self.config.lock();
             let was_master = config.is_bus_master();
             config.write(register, data);
             was_master && !config.is_bus_master()
@@ -278,12 +271,12 @@ impl PciDevice for Ahci {
     }
 
     fn bar_offset(&self, address: u64) -> Option<u64> {
-        let offset = address.checked_sub(self.config().memory_bar(BAR)?)?;
+        let offset = address.checked_sub(self.config.lock().memory_bar(BAR)?)?;
         (offset < u64::from(BAR_BYTES)).then_some(offset)
     }
 
     fn bar_read(&self, offset: u64, data: &mut [u8]) {
-        let state = self.state();
+        let state = self.state.lock();
         for (at, byte) in (offset..).zip(data) {
             *byte = state.read(at & !3).to_le_bytes()[at as usize % 4];
         }
@@ -307,14 +300,14 @@ impl SavedDevice for Ahci {
     type Form = AhciV1;
 
     fn save(&self) -> AhciV1 {
-        let state = self.state();
+        let state = self.state.lock();
         let saved = |port: &Port| PortV1 {
             number: port.number,
             registers: port.registers,
             device: port.device,
         };
         AhciV1 {
-            config: self.config().save(),
+            config: self.config.lock().save(),
             is_interrupt_enabled: state.is_interrupt_enabled,
             ports: state.ports.values().map(saved).collect(),
         }
@@ -323,7 +316,7 @@ impl SavedDevice for Ahci {
     /// Restores the controller's saved state. Commands that were incomplete at the save are restarted later, by
     /// [`Ahci::wake`].
     fn restore(&self, saved: &AhciV1) -> Result<(), String> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let theirs = Vec::from_iter(saved.ports.iter().map(|port| port.number));
         let ours = Vec::from_iter(state.ports.keys().copied());
         if theirs != ours {
@@ -338,7 +331,7 @@ impl SavedDevice for Ahci {
                 return Err(format!("the state of SATA port {} is invalid", port.number));
             }
         }
-        self.config().restore(&saved.config)?;
+        self.config.lock().restore(&saved.config)?;
         state.is_interrupt_enabled = saved.is_interrupt_enabled;
         let mut abandoned = Vec::new();
         for (port, saved) in state.ports.values_mut().zip(&saved.ports) {

@@ -10,9 +10,10 @@
 //! that are late or belong to another command. The guest may write to a page that it has reported, so hinted pages
 //! are never discarded from its memory ([`FreePages`]).
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bellwether_memory::{FreePages, GuestRam};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::devices::virtio::{Link, Piece};
 
@@ -38,7 +39,7 @@ struct State {
 
 impl Hints {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub fn command(&self) -> u32 {

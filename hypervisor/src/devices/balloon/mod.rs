@@ -20,10 +20,11 @@ pub use stats::Stats;
 
 use std::io;
 use std::os::fd::BorrowedFd;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use bellwether_memory::{DirtyLog, FreePages, GuestRam};
+use parking_lot::Mutex;
 use virtio_queue::Queue;
 use vmm_sys_util::eventfd::{EFD_NONBLOCK, EventFd};
 
@@ -152,7 +153,7 @@ impl Balloon {
             // The write fails only if the counter is full, and then a wake-up is already pending.
             let _woken = self.shared.ask.write(1);
         }
-        *self.shared.stats.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.shared.stats.lock()
     }
 }
 
@@ -276,7 +277,7 @@ impl BalloonBackend {
         let mut bytes = [0; STATS_BYTES_MAX];
         let len = chain.gather(queues.memory, &mut bytes)?;
         let stats = Stats::read(&bytes[..len]);
-        *self.shared.stats.lock().unwrap_or_else(PoisonError::into_inner) = Some(stats);
+        *self.shared.stats.lock() = Some(stats);
         if self.shared.wants_stats.swap(false, Ordering::SeqCst) {
             queues.push(STATS, chain.head, 0)
         } else {

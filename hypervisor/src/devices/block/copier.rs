@@ -223,9 +223,9 @@ fn during(what: &str, error: &io::Error) -> io::Error {
 #[cfg(test)]
 mod tests {
     use std::path::Path;
-    use std::sync::Mutex;
 
     use bellwether_types::vm::DiskSpec;
+    use parking_lot::Mutex;
 
     use super::super::Caching;
     use super::*;
@@ -252,7 +252,7 @@ mod tests {
         };
         (0..192).for_each(write);
         std::thread::scope(|scope| {
-            let drain = || drop(in_flight.lock().unwrap());
+            let drain = || drop(in_flight.lock());
             let copier = Copier::new(&source, &target, &mirror, 50 << 20);
             scope.spawn(move || copier.run(drain));
             for number in 192.. {
@@ -261,7 +261,7 @@ mod tests {
                     break;
                 }
                 assert!(!matches!(mirror.stage(), Stage::Failed(_)), "{:?}", mirror.stage());
-                let request = in_flight.lock().unwrap();
+                let request = in_flight.lock();
                 if mirror.delays(true) {
                     drop(request);
                     std::thread::yield_now();

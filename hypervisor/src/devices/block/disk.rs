@@ -8,7 +8,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock, Weak};
+use std::sync::{Arc, Weak};
 
 use bellwether_broker::fs::sync_all;
 use bellwether_broker::host::{sector_bytes, tolerates_unstable_pages};
@@ -23,6 +23,7 @@ use bellwether_types::encryption::disk_bytes;
 pub use bellwether_types::size::SECTOR_BYTES;
 use bellwether_types::vm::{DiskBus, DiskSpec, LARGE_SECTOR_BYTES, SECOND_CD_SERIAL};
 use bellwether_types::{Discard, DiskFormat};
+use parking_lot::RwLock;
 use rustix::fs::{FallocateFlags, OFlags, fcntl_getfl, fcntl_setfl, fstatfs};
 
 use super::filling::Filling;
@@ -447,23 +448,23 @@ impl Disk {
     /// Starts saving old data to `old` for a checkpoint (copy-before-write), or stops that if `old` is `None`. No
     /// request may be in flight when the saving starts.
     pub fn keep_old(&self, old: Option<Arc<OldContent>>) {
-        *self.old.write().unwrap_or_else(PoisonError::into_inner) = old;
+        *self.old.write() = old;
     }
 
     /// Starts preserving old data for a backup point (copy-before-write). That continues until the point is dropped.
     pub fn preserve(&self, preserved: &Arc<Preserved>) {
-        let mut points = self.preserved.write().unwrap_or_else(PoisonError::into_inner);
+        let mut points = self.preserved.write();
         points.retain(|it| it.strong_count() > 0);
         points.push(Arc::downgrade(preserved));
     }
 
     /// Sets or clears the mirror, which records completed writes while the disk is being moved.
     pub fn set_mirror(&self, mirror: Option<Arc<Mirror>>) {
-        *self.mirror.write().unwrap_or_else(PoisonError::into_inner) = mirror;
+        *self.mirror.write() = mirror;
     }
 
     pub(super) fn mirror(&self) -> Option<Arc<Mirror>> {
-        self.mirror.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.mirror.read().clone()
     }
 
     /// The approximate number of bytes that the guest has written in this VMM.
@@ -482,11 +483,11 @@ impl Disk {
         // Add at most 4 MiB per request to the count of written bytes. In practice, larger requests are discards, which
         // write no data.
         self.written_bytes.fetch_add((range.end - range.start).min(4 << 20), Ordering::Relaxed);
-        let points = self.preserved.read().unwrap_or_else(PoisonError::into_inner);
+        let points = self.preserved.read();
         for preserved in points.iter().filter_map(Weak::upgrade) {
             preserved.save(&self.file, range);
         }
-        if let Some(old) = &*self.old.read().unwrap_or_else(PoisonError::into_inner) {
+        if let Some(old) = &*self.old.read() {
             old.save(&self.file, &self.codec.to_file(range));
         }
     }

@@ -13,7 +13,9 @@
 //! paused until an operator resumes it.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
+
+use parking_lot::Mutex;
 
 use crate::base::gate::{Gate, Hold};
 
@@ -50,7 +52,7 @@ impl DiskFaults {
     }
 
     pub(super) fn hold_in(&self, lane @ (disk, _): Lane, fault: Fault) {
-        let mut faults = self.lock();
+        let mut faults = self.faults.lock();
         if faults.get(&lane) != Some(&fault) {
             let why = &fault.why;
             tracing::error!(disk, why, "guest paused: disk request failed");
@@ -80,7 +82,7 @@ impl DiskFaults {
 
     /// Clears all faults, and releases their hold on the vCPU gate. Each disk then retries its failed requests.
     pub fn retry(&self) {
-        let mut faults = self.lock();
+        let mut faults = self.faults.lock();
         faults.clear();
         self.gate.release(Hold::DiskError);
     }
@@ -91,7 +93,7 @@ impl DiskFaults {
     }
 
     pub(super) fn may_repeat_in(&self, lane: Lane) -> bool {
-        self.lock().get(&lane).is_some_and(|fault| fault.may_repeat)
+        self.faults.lock().get(&lane).is_some_and(|fault| fault.may_repeat)
     }
 
     /// Clears a disk's fault. The hold on the vCPU gate is released unless another disk also has a fault.
@@ -100,7 +102,7 @@ impl DiskFaults {
     }
 
     pub(super) fn clear_in(&self, lane @ (disk, _): Lane) {
-        let mut faults = self.lock();
+        let mut faults = self.faults.lock();
         if faults.remove(&lane).is_some() {
             tracing::info!(disk, "disk error cleared");
         }
@@ -112,10 +114,6 @@ impl DiskFaults {
     /// The cause of a disk fault, or an empty string if there is none. If several disks have a fault, the one in the
     /// lowest slot is reported.
     pub fn reason(&self) -> String {
-        self.lock().values().next().map(|fault| fault.why.clone()).unwrap_or_default()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Lane, Fault>> {
-        self.faults.lock().unwrap_or_else(PoisonError::into_inner)
+        self.faults.lock().values().next().map(|fault| fault.why.clone()).unwrap_or_default()
     }
 }

@@ -10,11 +10,11 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bellwether_statefile::AlignedBuf;
 use bellwether_tracking::restoring::{self, BLOCK_BYTES, Map};
+use parking_lot::Mutex;
 
 use super::Disk;
 use crate::base::gate::{Gate, Hold};
@@ -56,23 +56,23 @@ impl Filling {
     /// may have restored more blocks. `confirm` must fail if a newer runner has replaced this one.
     pub fn reload(&self, path: &Path, confirm: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         if self.is_active() {
-            let mut own = self.storing.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut own = self.storing.lock();
             // On NFS, replacing an open file is not atomic.
             *own = None;
             *own = restoring::take_over(path, confirm)?;
-            let state = Self::open(path)?.state().take();
-            *self.state() = state;
+            let state = Self::open(path)?.state.lock().take();
+            *self.state.lock() = state;
         }
         Ok(())
     }
 
     pub fn is_active(&self) -> bool {
-        self.state().is_some()
+        self.state.lock().is_some()
     }
 
     /// Whether all of this range has been restored. If not, the range is scheduled to be fetched next.
     pub fn has_or_awaits(&self, range: &Range<u64>) -> bool {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let Some(state) = state.as_mut().filter(|it| it.map.missing.any(range)) else {
             return true;
         };
@@ -82,18 +82,18 @@ impl Filling {
 
     pub fn is_awaited(&self) -> bool {
         let waits = |it: &State| it.awaited.as_ref().is_some_and(|at| it.map.missing.any(&at.0));
-        self.state().as_ref().is_some_and(waits)
+        self.state.lock().as_ref().is_some_and(waits)
     }
 
     /// The bytes still missing, and the bytes that were missing at the start.
     pub fn progress(&self) -> (u64, u64) {
-        self.state().as_ref().map_or((0, 0), |it| (it.map.missing.bytes(), it.map.total_bytes))
+        self.state.lock().as_ref().map_or((0, 0), |it| (it.map.missing.bytes(), it.map.total_bytes))
     }
 
     /// The blocks to fetch next. The search starts at the block that the guest last waited for, and wraps around to the
     /// start of the disk.
     pub fn next_batch(&self) -> Vec<Range<u64>> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let Some(State { map, cursor, awaited }) = state.as_mut() else { return Vec::new() };
         let urgent = awaited.as_ref().filter(|(_, at)| at.elapsed() < URGENCY_DURATION);
         let count = urgent.map_or(BATCH_BLOCKS, |(range, _)| {
@@ -110,10 +110,11 @@ impl Filling {
     /// Writes fetched blocks, given as (offset, data). Empty data means a block of zeros. Removes the restore map once
     /// no block is missing. Returns false if the vCPU gate is closed, and the call must then be repeated.
     pub fn store(&self, disk: &Disk, gate: &Gate, blocks: &[(u64, Vec<u8>)]) -> io::Result<bool> {
-        let mut own = self.storing.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut own = self.storing.lock();
         let Some(_pass) = gate.try_enter(IGNORED_HOLD) else { return Ok(false) };
-        let is_missing =
-            |at: u64| self.state().as_ref().is_some_and(|it| it.map.missing.any(&(at..at + 1)));
+        let is_missing = |at: u64| {
+            self.state.lock().as_ref().is_some_and(|it| it.map.missing.any(&(at..at + 1)))
+        };
         let blocks: Vec<_> = blocks.iter().filter(|(offset, _)| is_missing(*offset)).collect();
         let mut buffer = AlignedBuf::new(BLOCK_BYTES as usize);
         for (offset, data) in blocks.iter().filter(|(_, data)| !data.is_empty()) {
@@ -137,7 +138,7 @@ impl Filling {
         if !offsets.is_empty() {
             restoring::record_filled(path, own.as_ref(), offsets)?;
         }
-        let is_complete = self.state().as_mut().is_some_and(|state| {
+        let is_complete = self.state.lock().as_mut().is_some_and(|state| {
             offsets.iter().for_each(|offset| state.map.missing.clear(&(*offset..offset + 1)));
             state.map.missing.is_empty()
         });
@@ -146,13 +147,9 @@ impl Filling {
             // deleting it.
             *own = None;
             restoring::remove(path)?;
-            *self.state() = None;
+            *self.state.lock() = None;
             tracing::info!(disk = %path.display(), "disk restore complete");
         }
         Ok(())
-    }
-
-    fn state(&self) -> MutexGuard<'_, Option<State>> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -5,7 +5,9 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
 
 use super::{Block, Origin, Request, Source};
 use crate::base::barrier::{Barrier, Ticket};
@@ -36,7 +38,7 @@ pub(super) struct Inbox {
 impl Inbox {
     /// The next request, unless it is a change that the barrier holds back.
     pub fn pop(&self, barrier: &Barrier) -> Option<(Origin, Request)> {
-        let mut requests = lock(&self.requests);
+        let mut requests = self.requests.lock();
         requests
             .front()
             .filter(|(_, it, ticket)| !it.kind.is_change() || barrier.admits(*ticket))?;
@@ -44,7 +46,7 @@ impl Inbox {
     }
 
     pub fn complete(&self, tag: u32, is_ok: bool) {
-        let client = lock(&self.client).as_ref().and_then(Weak::upgrade);
+        let client = self.client.lock().as_ref().and_then(Weak::upgrade);
         if let Some(client) = client {
             client.complete(tag, is_ok);
         }
@@ -56,7 +58,7 @@ impl Block {
     /// Sets the emulated disk controller that is notified of completed requests.
     pub fn set_client(&self, client: Weak<dyn Client>) {
         if let Source::Inbox(inbox) = &self.shared.source {
-            *lock(&inbox.client) = Some(client);
+            *inbox.client.lock() = Some(client);
         }
     }
 
@@ -64,7 +66,7 @@ impl Block {
     pub fn submit(&self, tag: u32, request: Request) {
         if let Source::Inbox(inbox) = &self.shared.source {
             let ticket = self.shared.faults.gate().barrier.ticket();
-            lock(&inbox.requests).push_back((Origin::Inbox { tag }, request, ticket));
+            inbox.requests.lock().push_back((Origin::Inbox { tag }, request, ticket));
             self.shared.lanes.ring();
         }
     }
@@ -73,15 +75,11 @@ impl Block {
     /// the caller must not hold any lock that `complete` takes.
     pub fn cancel(&self) {
         let Source::Inbox(inbox) = &self.shared.source else { return };
-        lock(&inbox.requests).clear();
+        inbox.requests.lock().clear();
         self.shared.is_resetting.store(true, Ordering::SeqCst);
         if let Some(active) = self.shared.lanes.active(0).as_mut() {
             active.again.clear();
         }
         self.shared.is_resetting.store(false, Ordering::SeqCst);
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

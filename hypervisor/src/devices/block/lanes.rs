@@ -3,8 +3,8 @@
 use std::collections::VecDeque;
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError, RwLock};
 
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use virtio_queue::Queue;
 use vmm_sys_util::eventfd::EventFd;
 
@@ -67,7 +67,7 @@ impl Lanes {
 
     /// A worker holds this lock for as long as it has requests in flight.
     pub fn active(&self, lane: usize) -> MutexGuard<'_, Option<Active>> {
-        self.lanes[lane].1.lock().unwrap_or_else(PoisonError::into_inner)
+        self.lanes[lane].1.lock()
     }
 
     /// Waits for each lane in turn, and visits it if the driver uses it.
@@ -76,7 +76,8 @@ impl Lanes {
     }
 
     pub fn is_drained(&self) -> bool {
-        self.resizing.try_lock().is_ok() && self.lanes.iter().all(|lane| lane.1.try_lock().is_ok())
+        self.resizing.try_lock().is_some()
+            && self.lanes.iter().all(|lane| lane.1.try_lock().is_some())
     }
 
     /// Deals the driver's queues to the lanes. A queue keeps its number.
@@ -92,18 +93,14 @@ impl Lanes {
         }
     }
 
-    fn syncs(&self) -> MutexGuard<'_, Syncs> {
-        self.syncs.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The number of the first sync that covers all writes so far.
     pub fn next_sync(&self) -> u64 {
-        self.syncs().begun + 1
+        self.syncs.lock().begun + 1
     }
 
     /// Asks for the sync with this number, or a later one. After `None`, the lane's doorbell rings at its turn.
     pub fn begin_sync(&self, lane: usize, wanted: u64) -> Option<Turn> {
-        let mut syncs = self.syncs();
+        let mut syncs = self.syncs.lock();
         if !syncs.waiting.contains(&lane) {
             syncs.waiting.push_back(lane);
         }
@@ -118,7 +115,7 @@ impl Lanes {
     }
 
     pub fn end_sync(&self, is_ok: bool) {
-        let mut syncs = self.syncs();
+        let mut syncs = self.syncs.lock();
         syncs.is_last_ok = is_ok;
         syncs.waiting.pop_front();
         syncs.waiting.front().inspect(|next| drop(self.doorbell(**next).write(1)));

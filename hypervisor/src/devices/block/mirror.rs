@@ -11,10 +11,10 @@
 //! broken target can delay the guest's requests for a bounded time, but can never make one fail.
 
 use std::ops::Range;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bellwether_tracking::{BLOCK_BYTES, Bitmap};
+use parking_lot::{Mutex, MutexGuard};
 
 /// The longest that guest requests are made to wait for the end of the copy. The limit no longer applies once the copy
 /// has been reported as complete (`Stage::Promised`).
@@ -185,7 +185,7 @@ impl Mirror {
     /// Locks the state. If guest requests have been held for longer than `HOLD_MAX`, this also resets the stage to
     /// `Copying`, which releases them. So the copy cannot be reported as complete (`Promised`) after that time limit.
     fn state(&self) -> MutexGuard<'_, State> {
-        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.0.lock();
         if matches!(state.stage, Stage::Holding | Stage::Synced)
             && state.held_at.elapsed() > HOLD_MAX
         {

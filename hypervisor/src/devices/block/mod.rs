@@ -52,12 +52,13 @@ pub use thin::Locked;
 pub(crate) use worker::{DELAY_POLL_INTERVAL, RETRY_INTERVAL, wait};
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::{io, thread};
 
 use bellwether_types::vm::DiskOptions;
 use bellwether_types::{DiskCache, DiskErrorPolicy};
+use parking_lot::Mutex;
 use virtio_queue::{Queue, QueueT};
 use vm_memory::{Bytes, GuestAddress};
 use vmm_sys_util::eventfd::EventFd;
@@ -391,10 +392,6 @@ impl Shared {
 
     fn is_broken(&self) -> bool {
         self.lanes.is_broken.load(Ordering::SeqCst)
-    }
-
-    fn limits(&self) -> MutexGuard<'_, Limits> {
-        self.limits.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

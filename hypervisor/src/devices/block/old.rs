@@ -14,11 +14,12 @@ use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt};
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, OnceLock, PoisonError};
 
 use bellwether_broker::fs::{DataMap, clone_file, may_be_cephfs};
 use bellwether_statefile::{AlignedBuf, SpaceReserve};
+use parking_lot::Mutex;
 
 use super::is_zero;
 
@@ -135,7 +136,7 @@ impl OldContent {
             return Ok(());
         }
         let turn = &self.turns[block as usize % TURNS];
-        let mut buffer = turn.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut buffer = turn.lock();
         if self.is_copied(block) {
             return Ok(());
         }

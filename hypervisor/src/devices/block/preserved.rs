@@ -9,12 +9,13 @@ use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bellwether_broker::fs::fallocate;
 use bellwether_luks::Codec;
 use bellwether_statefile::{AlignedBuf, SpaceReserve};
 use bellwether_tracking::{BLOCK_BYTES, Bitmap};
+use parking_lot::Mutex;
 use rustix::fs::FallocateFlags;
 
 use super::is_zero;
@@ -75,7 +76,7 @@ impl Preserved {
 
     /// Preserves the old data of `range`. Call it before the range changes.
     pub fn save(&self, disk: &File, range: &Range<u64>) {
-        let mut blocks = self.blocks();
+        let mut blocks = self.blocks.lock();
         for block in self.blocks_in(range) {
             if self.budget.has_failed() {
                 return;
@@ -107,13 +108,13 @@ impl Preserved {
 
     /// The blocks that the guest has written since the preserved instant.
     pub fn changed(&self) -> Bitmap {
-        self.blocks().changed.clone()
+        self.blocks.lock().changed.clone()
     }
 
     /// Stops preserving the blocks that are not in `wanted`.
     pub fn need_only(&self, wanted: &Bitmap) {
         let needed = wanted.in_blocks_of(BLOCK_BYTES);
-        self.blocks().needed = Some(needed);
+        self.blocks.lock().needed = Some(needed);
     }
 
     /// Reads whole blocks as they were at the preserved instant. `into` must be aligned for direct I/O.
@@ -122,7 +123,7 @@ impl Preserved {
         // Look for changed blocks only after the read. A block is marked as changed before the guest's write to it
         // begins. So if the read saw any new data, that block is marked by now.
         let changed: Vec<_> = {
-            let blocks = self.blocks();
+            let blocks = self.blocks.lock();
             let in_range = self.blocks_in(&(offset..offset + into.len() as u64));
             in_range
                 .flat_map(|block| runs(&blocks.changed, &block, true))
@@ -146,7 +147,7 @@ impl Preserved {
     pub fn release(&self, range: &Range<u64>) {
         let is_whole = |block: &Range<u64>| range.start <= block.start && block.end <= range.end;
         for block in self.blocks_in(range).filter(is_whole) {
-            let mut blocks = self.blocks();
+            let mut blocks = self.blocks.lock();
             blocks.needed.iter_mut().for_each(|needed| needed.clear(&block));
             let copied = runs(&blocks.copied, &block, true);
             if !copied.is_empty() {
@@ -165,10 +166,6 @@ impl Preserved {
         let end = if range.is_empty() { 0 } else { range.end.min(bytes).div_ceil(BLOCK_BYTES) };
         (range.start / BLOCK_BYTES..end)
             .map(move |block| block * BLOCK_BYTES..((block + 1) * BLOCK_BYTES).min(bytes))
-    }
-
-    fn blocks(&self) -> MutexGuard<'_, Blocks> {
-        self.blocks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -4,12 +4,12 @@
 //! restriction is permanent. The jail forbids creating rings, because a new ring could be unrestricted.
 
 use std::io;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bellwether_broker::is_jailed;
 use bellwether_types::DISKS_MAX;
 use io_uring::register::Restriction;
 use io_uring::{IoUring, opcode};
+use parking_lot::{Mutex, MutexGuard};
 
 use super::submit::REQUESTS_MAX;
 
@@ -33,7 +33,7 @@ const IORING_REGISTER_ENABLE_RINGS: u8 = 12;
 static POOL: Mutex<Vec<IoUring>> = Mutex::new(Vec::new());
 
 fn pool() -> MutexGuard<'static, Vec<IoUring>> {
-    POOL.lock().unwrap_or_else(PoisonError::into_inner)
+    POOL.lock()
 }
 
 /// Whether this process can get an io_uring with all operations that disks use.

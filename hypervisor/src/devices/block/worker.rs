@@ -337,7 +337,7 @@ impl<'a> Worker<'a> {
             if self.shared.faults.gate().is_freezing() {
                 return Some(Pass::Throttled(Duration::ZERO));
             }
-            let rest = self.shared.limits().wait(clock::boottime_ns());
+            let rest = self.shared.limits.lock().wait(clock::boottime_ns());
             if !rest.is_zero() {
                 // The lanes that got nothing of the last budget wake first.
                 let gives_way = std::mem::take(&mut self.has_paid) && self.shared.lanes.count() > 1;
@@ -439,7 +439,7 @@ impl<'a> Worker<'a> {
     fn begin(&mut self, active: &mut Active, origin: Origin, request: Request) {
         self.under_way += 1;
         self.has_paid = true;
-        self.shared.limits().pay(clock::boottime_ns(), &request);
+        self.shared.limits.lock().pay(clock::boottime_ns(), &request);
         // A standby's guest knows which writes have completed, so none may exist only in this host's cache.
         let may_cache = self.direct_io == DirectIo::On || self.barrier().is_open();
         let mut job = self.executor.begin(origin, request, active.has_flush && may_cache);

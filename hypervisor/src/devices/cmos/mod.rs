@@ -13,7 +13,7 @@ mod saved;
 
 pub use saved::{CmosV1, REGISTERS};
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use parking_lot::Mutex;
 
 use super::PortDevice;
 use crate::base::clock;
@@ -57,7 +57,7 @@ impl Cmos {
     /// GiB.
     pub fn describe(&self, low: u64, high: u64, vcpus: u8) {
         const BELOW: u64 = 16 << 20;
-        let registers = &mut self.lock().registers;
+        let registers = &mut self.0.lock().registers;
         let low = (low.saturating_sub(BELOW) >> 16) as u16;
         registers[MEMORY_LOW..][..2].copy_from_slice(&low.to_le_bytes());
         registers[MEMORY_HIGH..][..3].copy_from_slice(&(high >> 16).to_le_bytes()[..3]);
@@ -66,27 +66,23 @@ impl Cmos {
 
     /// Reads a byte of the CMOS memory. On `pc-1`, the RTC device serves the CMOS's I/O ports, and calls this.
     pub fn byte(&self, index: u8) -> u8 {
-        self.lock().registers[usize::from(index & INDEX_MASK)]
+        self.0.lock().registers[usize::from(index & INDEX_MASK)]
     }
 
     pub fn set_byte(&self, index: u8, value: u8) {
-        self.lock().registers[usize::from(index & INDEX_MASK)] = value;
+        self.0.lock().registers[usize::from(index & INDEX_MASK)] = value;
     }
 
     pub fn save(&self) -> CmosV1 {
-        self.lock().clone()
+        self.0.lock().clone()
     }
 
     pub fn restore(&self, state: CmosV1) -> Result<(), String> {
         if state.registers.len() != REGISTERS {
             return Err(format!("{} registers, not {REGISTERS}", state.registers.len()));
         }
-        *self.lock() = state;
+        *self.0.lock() = state;
         Ok(())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, CmosV1> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -169,14 +165,14 @@ impl PortDevice for Cmos {
     fn read(&self, offset: u16, data: &mut [u8]) {
         data.fill(0xff);
         if let ([byte], 1) = (data, offset) {
-            *byte = self.lock().read(clock::wall_ns());
+            *byte = self.0.lock().read(clock::wall_ns());
         }
     }
 
     fn write(&self, offset: u16, data: &[u8]) -> Option<GuestEnd> {
         match (offset, data) {
-            (0, [index]) => self.lock().index = *index,
-            (1, [value]) => self.lock().write(*value),
+            (0, [index]) => self.0.lock().index = *index,
+            (1, [value]) => self.0.lock().write(*value),
             _ => {}
         }
         None

@@ -27,10 +27,11 @@ pub use saved::{Chip, E1000V1};
 
 use std::io;
 use std::mem::replace;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bellwether_types::vm::NicOptions;
 use bellwether_types::{LinkState, Mac};
+use parking_lot::Mutex;
 use vmm_sys_util::eventfd::{EFD_NONBLOCK, EventFd};
 
 use super::intx::IntxFunction;
@@ -132,7 +133,7 @@ impl E1000 {
 
     /// Whether a driver has enabled the NIC and lets it access guest memory.
     pub fn is_active(&self) -> bool {
-        let state = self.shared.lock();
+        let state = self.shared.state.lock();
         self.shared.is_bus_master(&state) && state.chip.is_enabled()
     }
 
@@ -143,7 +144,7 @@ impl E1000 {
     }
 
     fn access(&self, change: impl FnOnce(&mut State)) {
-        let mut state = self.shared.lock();
+        let mut state = self.shared.state.lock();
         change(&mut state);
         self.shared.update_interrupt(&mut state);
     }
@@ -172,7 +173,7 @@ impl Drop for E1000 {
 
 impl Outlet for Shared {
     fn cut(&self, is_first: bool) {
-        let State { chip, window, .. } = &mut *self.lock();
+        let State { chip, window, .. } = &mut *self.state.lock();
         window.cut(u16::try_from(chip.owned(registers::TDBAL)).unwrap_or(u16::MAX), is_first);
     }
 
@@ -205,10 +206,6 @@ impl Shared {
         }
         state.is_throttled = false;
         self.function.set_pending(is_wanted);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -265,13 +262,13 @@ impl SavedDevice for E1000 {
     type Form = E1000V1;
 
     fn save(&self) -> E1000V1 {
-        let state = self.shared.lock();
+        let state = self.shared.state.lock();
         E1000V1 { config: self.shared.function.save(), chip: state.chip.clone() }
     }
 
     fn restore(&self, saved: &E1000V1) -> Result<(), String> {
         saved.chip.check(self.mac())?;
-        let mut state = self.shared.lock();
+        let mut state = self.shared.state.lock();
         self.shared.function.restore(&saved.config)?;
         state.chip = saved.chip.clone();
         Ok(())

@@ -58,7 +58,7 @@ impl Worker {
                 tracing::error!(%error, device = "e1000", "poll failed; stopping the device");
                 return;
             }
-            if self.shared.lock().is_retired {
+            if self.shared.state.lock().is_retired {
                 return;
             }
             has_more = match gate.try_enter(None) {
@@ -78,7 +78,7 @@ impl Worker {
         let fds = [borrow_event(doorbell), uplink.taps[0].as_fd()];
         let mut fds = fds.map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN));
         let throttle = {
-            let state = self.shared.lock();
+            let state = self.shared.state.lock();
             let rest = Duration::from_nanos(state.quiet_until_ns.saturating_sub(now_ns));
             state.is_throttled.then_some(rest)
         };
@@ -93,9 +93,9 @@ impl Worker {
     fn serve(&mut self, barrier: &Barrier) -> bool {
         self.limits.begin();
         self.shared.uplink.announce_if_forwarding();
-        self.shared.lock().chip.set_link(self.shared.uplink.has_link());
+        self.shared.state.lock().chip.set_link(self.shared.uplink.has_link());
         let outcomes = [self.transmit(barrier), self.receive()];
-        self.shared.update_interrupt(&mut self.shared.lock());
+        self.shared.update_interrupt(&mut self.shared.state.lock());
         for why in outcomes.iter().filter_map(|outcome| outcome.err()) {
             if self.warnings.may_warn() {
                 tracing::warn!(device = "e1000", %why, "device stopped until its driver resets it");
@@ -107,7 +107,7 @@ impl Worker {
     fn transmit(&self, barrier: &Barrier) -> Result<bool, Fault> {
         let (mut work, mut packet) = (0, vec![0; HEADER_BYTES]);
         while work < BURST {
-            let mut state = self.shared.lock();
+            let mut state = self.shared.state.lock();
             if !state.chip.can_transmit()
                 || !self.shared.is_bus_master(&state)
                 || !state.window.admits(barrier)
@@ -135,7 +135,7 @@ impl Worker {
                 return Ok(false);
             };
             let frame = self.packet.get(HEADER_BYTES..bytes).unwrap_or_default();
-            let mut state = self.shared.lock();
+            let mut state = self.shared.state.lock();
             state.is_starved = false;
             if !self.shared.is_bus_master(&state) {
                 continue;

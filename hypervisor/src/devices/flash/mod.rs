@@ -26,8 +26,9 @@ pub use saved::{FlashV1, Mode, Stored};
 pub use store::is_firmware_volume;
 
 use std::io::{self, ErrorKind};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use vm_memory::{Bytes, GuestAddress};
 
 use super::MemoryDevice;
@@ -88,13 +89,13 @@ impl Flash {
     /// Whether the running firmware is known to be on the NVRAM disk. This never waits for that disk.
     pub fn has_kept_firmware(&self) -> bool {
         self.loads_firmware()
-            && self.state.try_lock().is_ok_and(|it| it.stored == Stored::Formatted)
+            && self.state.try_lock().is_some_and(|it| it.stored == Stored::Formatted)
     }
 
     /// Prepares a cold boot. If the NVRAM disk has variables, they replace the template in guest memory. Returns the
     /// variable store, or `None` if the disk cannot be read until the vCPU gate opens.
     pub fn load(&self) -> io::Result<Option<Vec<u8>>> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         *state = FlashV1::default();
         match self.nvram.as_ref().map(|nvram| self.read_disk(&mut state, nvram)) {
             Some(Err(error)) if error.kind() == ErrorKind::WouldBlock => return Ok(None),
@@ -110,7 +111,7 @@ impl Flash {
     /// Completes a write that was interrupted by a storage error or by the closing of the vCPU gate. This runs before
     /// the guest resumes.
     pub fn wake(&self) {
-        self.settle(&mut self.lock());
+        self.settle(&mut self.state.lock());
     }
 
     fn settle(&self, state: &mut FlashV1) {
@@ -209,15 +210,11 @@ impl Flash {
             tracing::warn!(%error, "UEFI flash access failed");
         }
     }
-
-    fn lock(&self) -> MutexGuard<'_, FlashV1> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl MemoryDevice for Flash {
     fn read(&self, offset: u64, data: &mut [u8]) {
-        let state = self.lock();
+        let state = self.state.lock();
         if state.mode == Mode::Status {
             data.fill(state.status);
         } else if self.memory.read_slice(data, GuestAddress(FLASH.saturating_add(offset))).is_err()
@@ -228,7 +225,7 @@ impl MemoryDevice for Flash {
 
     fn write(&self, offset: u64, data: &[u8]) {
         let Some(&first) = data.first().filter(|_| offset < VARIABLES_BYTES) else { return };
-        let state = &mut *self.lock();
+        let state = &mut *self.state.lock();
         let next = match state.mode {
             Mode::Program => {
                 self.change(state, offset, data);
@@ -250,7 +247,7 @@ impl SavedDevice for Flash {
     type Form = FlashV1;
 
     fn save(&self) -> FlashV1 {
-        self.lock().clone()
+        self.state.lock().clone()
     }
 
     fn restore(&self, saved: &FlashV1) -> Result<(), String> {
@@ -258,7 +255,7 @@ impl SavedDevice for Flash {
         if is_outside || saved.pending.len() as u64 > BLOCKS {
             return Err(format!("the pending blocks are not among the flash's {BLOCKS}"));
         }
-        let state = &mut *self.lock();
+        let state = &mut *self.state.lock();
         self.set_mode(state, saved.mode).map_err(|error| error.to_string())?;
         state.clone_from(saved);
         Ok(())

@@ -16,8 +16,7 @@ mod saved;
 pub use items::Items;
 pub use saved::FwCfgV1;
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
+use parking_lot::Mutex;
 use vm_memory::{Bytes, GuestAddress};
 
 use super::{PortDevice, to_number};
@@ -57,19 +56,15 @@ impl FwCfg {
 
     /// Sets the items for the firmware that is about to start.
     pub fn fill(&self, items: Items) {
-        *self.lock() = FwCfgV1 { items: items.finish(), ..Default::default() };
+        *self.state.lock() = FwCfgV1 { items: items.finish(), ..Default::default() };
     }
 
     pub fn save(&self) -> FwCfgV1 {
-        self.lock().clone()
+        self.state.lock().clone()
     }
 
     pub fn restore(&self, state: FwCfgV1) {
-        *self.lock() = state;
-    }
-
-    fn lock(&self) -> MutexGuard<'_, FwCfgV1> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.state.lock() = state;
     }
 
     /// Executes the DMA descriptor at `at`, and writes the result to its control field.
@@ -145,7 +140,7 @@ impl FwCfgV1 {
 impl PortDevice for FwCfg {
     fn read(&self, offset: u16, data: &mut [u8]) {
         match offset {
-            1 => data.copy_from_slice(&self.lock().take(data.len())),
+            1 => data.copy_from_slice(&self.state.lock().take(data.len())),
             4.. => {
                 for (byte, at) in data.iter_mut().zip(usize::from(offset) - 4..) {
                     *byte = SIGNATURE.get(at).copied().unwrap_or(0xff);
@@ -156,7 +151,7 @@ impl PortDevice for FwCfg {
     }
 
     fn write(&self, offset: u16, data: &[u8]) -> Option<GuestEnd> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let number = to_number(data);
         match (offset, data.len()) {
             (0, 2) => state.select(number as u16),

@@ -3,8 +3,8 @@
 //! A guest that sends faster than the host reads is blocked. A guest that does not read is sent nothing more.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 /// The buffer size in each direction.
@@ -63,7 +63,7 @@ impl Pipe {
 
     /// Queues bytes for the guest. Returns false if they do not fit, because the guest has not read earlier data.
     pub fn send(&self, bytes: &[u8]) -> bool {
-        let mut inside = self.lock();
+        let mut inside = self.inside.lock();
         let has_room = inside.to_guest.len() + bytes.len() <= BYTES_MAX;
         if has_room {
             inside.to_guest.extend(bytes);
@@ -75,7 +75,7 @@ impl Pipe {
 
     /// Discards the data that the guest has sent.
     pub fn discard(&self) {
-        self.lock().from_guest.clear();
+        self.inside.lock().from_guest.clear();
         (self.wake_device)();
     }
 
@@ -92,7 +92,7 @@ impl Pipe {
     }
 
     fn take_line(&self, bytes_max: usize) -> Option<Result<Vec<u8>, TooLong>> {
-        let mut inside = self.lock();
+        let mut inside = self.inside.lock();
         match inside.from_guest.iter().position(|byte| *byte == b'\n') {
             Some(end) => {
                 let line = inside.from_guest.drain(..=end).take(end).collect();
@@ -101,10 +101,6 @@ impl Pipe {
             None if inside.from_guest.len() > bytes_max => Some(Err(TooLong)),
             None => None,
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Inside> {
-        self.inside.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -120,22 +116,22 @@ impl Pipe {
 
     /// How many more bytes from the guest fit into the buffer.
     pub fn room(&self) -> usize {
-        BYTES_MAX.saturating_sub(self.lock().from_guest.len())
+        BYTES_MAX.saturating_sub(self.inside.lock().from_guest.len())
     }
 
     /// Buffers data from the guest. The device has checked the free space before.
     pub fn receive(&self, bytes: &[u8]) {
-        self.lock().from_guest.extend(bytes);
+        self.inside.lock().from_guest.extend(bytes);
         self.data_arrived.notify_one();
     }
 
     pub fn has_output(&self) -> bool {
-        !self.lock().to_guest.is_empty()
+        !self.inside.lock().to_guest.is_empty()
     }
 
     /// Removes and returns up to `bytes_max` of the data queued for the guest.
     pub fn take(&self, bytes_max: usize) -> Vec<u8> {
-        let mut inside = self.lock();
+        let mut inside = self.inside.lock();
         let count = inside.to_guest.len().min(bytes_max);
         inside.to_guest.drain(..count).collect()
     }

@@ -1,9 +1,10 @@
 //! The state of the services that rely on a VM's guest agent. It is shared by the VMM's API, the background requests to
 //! the guest agent (the *poller*), and the heartbeat check.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
@@ -197,6 +198,6 @@ impl GuestServices {
     }
 
     pub(crate) fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }

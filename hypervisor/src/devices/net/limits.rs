@@ -1,10 +1,11 @@
 //! The receive and transmit rate limits of a NIC.
 
 use std::cell::Cell;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bellwether_types::rate::Bucket;
+use parking_lot::Mutex;
 
 /// The capacity of each token bucket, as a duration at the full rate.
 const BURST: Duration = Duration::from_millis(100);
@@ -49,7 +50,7 @@ impl Limits {
     /// Charges a packet of `bytes` to a queue's bucket.
     pub fn pay(&self, queue: usize, now_ns: u64, bytes: usize) {
         if let Some(rate) = &self.rates[queue] {
-            lock(rate).charge(Duration::from_nanos(now_ns), bytes as u64);
+            rate.lock().charge(Duration::from_nanos(now_ns), bytes as u64);
         }
     }
 
@@ -67,12 +68,8 @@ impl Limits {
     }
 
     fn rest_of(&self, queue: usize, now_ns: u64) -> Option<Duration> {
-        self.rates[queue].as_ref().map(|rate| lock(rate).wait(Duration::from_nanos(now_ns)))
+        self.rates[queue].as_ref().map(|rate| rate.lock().wait(Duration::from_nanos(now_ns)))
     }
-}
-
-fn lock(rate: &Mutex<Bucket>) -> MutexGuard<'_, Bucket> {
-    rate.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -1,13 +1,14 @@
 //! The host's side of a NIC of any model: its tap, its link state, and the filter for spoofed addresses.
 
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bellwether_tap::{HEADER_BYTES, Tap};
 use bellwether_types::vm::NicOptions;
 use bellwether_types::{LinkState, Mac, Spoofing};
+use parking_lot::Mutex;
 
 use crate::base::gate::Gate;
 use crate::devices::counters::NETWORK_SENT;
@@ -62,7 +63,7 @@ impl Uplink {
     /// tap down. Returns whether the tap is up. A paused guest's tap stays down, because the VM may be running
     /// elsewhere.
     pub fn connect(&self) -> bool {
-        let connecting = self.connecting.lock().unwrap_or_else(PoisonError::into_inner);
+        let connecting = self.connecting.lock();
         let up = self.has_link() && self.gate.is_open();
         let connected = self.taps[0].set_link(up);
         self.awaits_port.store(up && matches!(connected, Ok(false)), Ordering::SeqCst);

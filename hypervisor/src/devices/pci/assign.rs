@@ -56,9 +56,11 @@ fn read(device: &dyn PciDevice, register: u8) -> u32 {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::{Arc, Mutex};
+    use std::sync::Arc;
 
-    use super::super::{ConfigPorts, ConfigSpace, lock_config};
+    use parking_lot::Mutex;
+
+    use super::super::{ConfigPorts, ConfigSpace};
     use super::*;
     use crate::base::layout::PCI_CONFIG_START;
     use crate::devices::PortDevice;
@@ -68,15 +70,15 @@ mod tests {
 
     impl PciDevice for TestDevice {
         fn config_read(&self, register: u8, data: &mut [u8]) {
-            lock_config(&self.0).read(register, data);
+            self.0.lock().read(register, data);
         }
 
         fn config_write(&self, register: u8, data: &[u8]) {
-            lock_config(&self.0).write(register, data);
+            self.0.lock().write(register, data);
         }
 
         fn io_offset(&self, port: u16) -> Option<u16> {
-            port.checked_sub(lock_config(&self.0).io_bar(4)?).filter(|offset| *offset < 32)
+            port.checked_sub(self.0.lock().io_bar(4)?).filter(|offset| *offset < 32)
         }
 
         fn io_read(&self, offset: u16, data: &mut [u8]) {
@@ -95,7 +97,7 @@ mod tests {
             (Arc::new(TestDevice(Mutex::new(config))), Arc::new(PciBus::new(vec![])));
         bus.set_function(1, 2, Some(Arc::clone(&device) as _));
         bus.assign([5, 10, 10, 11]);
-        let bars = [0, 1, 2].map(|index| lock_config(&device.0).memory_bar(index));
+        let bars = [0, 1, 2].map(|index| device.0.lock().memory_bar(index));
         assert_eq!(bars, [Some(0xe000_0000), None, Some(0xe100_0000)]);
         let mut data = [[0]; 4];
         bus.io_read(0xc007, &mut data[0]);

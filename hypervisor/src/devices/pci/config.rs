@@ -1,7 +1,5 @@
 //! The configuration space of a PCI function: 256 bytes, and a mask of the bits that the guest can write.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 pub const COMMAND: u8 = 0x04;
 pub const COMMAND_IO: u16 = 1;
 pub const COMMAND_MEMORY: u16 = 1 << 1;
@@ -207,10 +205,6 @@ impl ConfigSpace {
         self.bytes.copy_from_slice(saved);
         Ok(())
     }
-}
-
-pub fn lock_config(config: &Mutex<ConfigSpace>) -> MutexGuard<'_, ConfigSpace> {
-    config.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -4,9 +4,9 @@
 //! These registers only store what is written. The memory behind them is always readable and writable, so nothing
 //! needs to be enabled. Regions that firmware locks stay writable, which affects only the guest itself.
 
-use std::sync::Mutex;
+use parking_lot::Mutex;
 
-use super::config::{ConfigSpace, lock_config};
+use super::config::ConfigSpace;
 use super::{HostBridgeV1, PciDevice};
 
 const VENDOR_INTEL: u16 = 0x8086;
@@ -29,20 +29,20 @@ impl HostBridge {
     }
 
     pub fn save(&self) -> HostBridgeV1 {
-        HostBridgeV1 { config: lock_config(&self.0).save() }
+        HostBridgeV1 { config: self.0.lock().save() }
     }
 
     pub fn restore(&self, state: &HostBridgeV1) -> Result<(), String> {
-        lock_config(&self.0).restore(&state.config)
+        self.0.lock().restore(&state.config)
     }
 }
 
 impl PciDevice for HostBridge {
     fn config_read(&self, register: u8, data: &mut [u8]) {
-        lock_config(&self.0).read(register, data);
+        self.0.lock().read(register, data);
     }
 
     fn config_write(&self, register: u8, data: &[u8]) {
-        lock_config(&self.0).write(register, data);
+        self.0.lock().write(register, data);
     }
 }

@@ -15,14 +15,16 @@ mod plug;
 mod saved;
 mod window;
 
-pub use config::{ConfigSpace, lock_config};
+pub use config::ConfigSpace;
 pub use host_bridge::HostBridge;
 pub use plug::PlugPorts;
 pub use saved::{HostBridgeV1, PciHostV1, PlugPortsV1};
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+
+use parking_lot::RwLock;
 
 use super::line::{Interrupts, Line};
 use super::{PortDevice, power, to_number};
@@ -86,7 +88,7 @@ impl PciBus {
 
     /// Sets or removes a PCI function. An access that is already in progress still reaches the previous function.
     pub fn set_function(&self, slot: usize, function: u8, device: Option<Arc<dyn PciDevice>>) {
-        let mut functions = self.functions.write().unwrap_or_else(PoisonError::into_inner);
+        let mut functions = self.functions.write();
         match device {
             Some(device) => functions.insert((slot, function), device),
             None => functions.remove(&(slot, function)),
@@ -94,12 +96,16 @@ impl PciBus {
     }
 
     fn function(&self, slot: usize, function: u8) -> Option<Arc<dyn PciDevice>> {
-        self.lock().get(&(slot, function)).cloned()
+        self.functions.read().get(&(slot, function)).cloned()
     }
 
     /// Every function with its slot, in the order of their addresses.
     fn functions(&self) -> Vec<(usize, Arc<dyn PciDevice>)> {
-        self.lock().iter().map(|((slot, _), device)| (*slot, Arc::clone(device))).collect()
+        self.functions
+            .read()
+            .iter()
+            .map(|((slot, _), device)| (*slot, Arc::clone(device)))
+            .collect()
     }
 
     /// Reads a port of an I/O BAR. Other ports read as all ones.
@@ -139,12 +145,8 @@ impl PciBus {
         &self,
         offset_in: impl Fn(&dyn PciDevice) -> Option<T>,
     ) -> Option<(T, Arc<dyn PciDevice>)> {
-        let functions = self.lock();
+        let functions = self.functions.read();
         functions.values().find_map(|it| Some((offset_in(it.as_ref())?, Arc::clone(it))))
-    }
-
-    fn lock(&self) -> RwLockReadGuard<'_, Functions> {
-        self.functions.read().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -10,7 +10,9 @@
 //! A change to `come` or `leaving` raises an ACPI general-purpose event. An ejected device stays in its slot until the
 //! VMM itself removes it, so a guest cannot lose a device whose removal was not requested.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use super::PlugPortsV1;
 use crate::base::layout::{PLUG_EVENT, PLUG_PORT};
@@ -41,7 +43,7 @@ impl PlugPorts {
 
     /// Tells the guest of a new device.
     pub fn announce(&self, slot: usize) {
-        self.lock().come |= 1 << slot;
+        self.slots.lock().come |= 1 << slot;
         self.acpi_pm.raise(PLUG_EVENT);
     }
 
@@ -49,7 +51,7 @@ impl PlugPorts {
     pub fn ask(&self, slot: usize) {
         let bit = 1 << slot;
         {
-            let mut slots = self.lock();
+            let mut slots = self.slots.lock();
             if slots.asked & bit != 0 {
                 return;
             }
@@ -62,17 +64,17 @@ impl PlugPorts {
 
     /// Cancels all pending removal requests. The guest may already be acting on one.
     pub fn withdraw(&self) {
-        let mut slots = self.lock();
+        let mut slots = self.slots.lock();
         (slots.asked, slots.leaving) = (0, 0);
     }
 
     pub fn is_ejected_by_guest(&self, slot: usize) -> bool {
-        self.lock().let_go & 1 << slot != 0
+        self.slots.lock().let_go & 1 << slot != 0
     }
 
     /// Clears all hotplug state of a slot that is now empty.
     pub fn clear(&self, slot: usize) {
-        let mut slots = self.lock();
+        let mut slots = self.slots.lock();
         let PlugPortsV1 { come, leaving, asked, let_go } = &mut *slots;
         for word in [come, leaving, asked, let_go] {
             *word &= !(1 << slot);
@@ -80,15 +82,11 @@ impl PlugPorts {
     }
 
     pub fn save(&self) -> PlugPortsV1 {
-        *self.lock()
+        *self.slots.lock()
     }
 
     pub fn restore(&self, state: PlugPortsV1) {
-        *self.lock() = state;
-    }
-
-    fn lock(&self) -> MutexGuard<'_, PlugPortsV1> {
-        self.slots.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.slots.lock() = state;
     }
 }
 
@@ -96,7 +94,7 @@ impl PortDevice for PlugPorts {
     fn read(&self, offset: u16, data: &mut [u8]) {
         data.fill(0xff);
         let Ok(data) = <&mut [u8; 4]>::try_from(data) else { return };
-        let mut slots = self.lock();
+        let mut slots = self.slots.lock();
         *data = match offset {
             INSERTED => std::mem::take(&mut slots.come).to_le_bytes(),
             LEAVING => std::mem::take(&mut slots.leaving).to_le_bytes(),
@@ -107,7 +105,7 @@ impl PortDevice for PlugPorts {
     fn write(&self, offset: u16, data: &[u8]) -> Option<GuestEnd> {
         if offset == EJECT && data.len() == 4 {
             let ejected = to_number(data) as u32;
-            let mut slots = self.lock();
+            let mut slots = self.slots.lock();
             slots.let_go |= ejected;
             slots.asked &= !ejected;
         }

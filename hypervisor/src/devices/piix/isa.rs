@@ -1,10 +1,12 @@
 //! The PCI-to-ISA bridge (Intel 82371SB, 2.2). Only its registers for routing PCI interrupts have an effect.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use super::IsaBridgeV1;
 use crate::devices::line::{Interrupts, PIRQS};
-use crate::devices::pci::{ConfigSpace, PciDevice, lock_config};
+use crate::devices::pci::{ConfigSpace, PciDevice};
 use crate::devices::saved::SavedDevice;
 
 /// One register for each PIRQ. It holds the IRQ that the PIRQ is routed to, and a bit that disables the route.
@@ -41,11 +43,11 @@ impl IsaBridge {
 
 impl PciDevice for IsaBridge {
     fn config_read(&self, register: u8, data: &mut [u8]) {
-        lock_config(&self.config).read(register, data);
+        self.config.lock().read(register, data);
     }
 
     fn config_write(&self, register: u8, data: &[u8]) {
-        let mut config = lock_config(&self.config);
+        let mut config = self.config.lock();
         config.write(register, data);
         self.route(&config);
     }
@@ -55,11 +57,11 @@ impl SavedDevice for IsaBridge {
     type Form = IsaBridgeV1;
 
     fn save(&self) -> IsaBridgeV1 {
-        IsaBridgeV1 { config: lock_config(&self.config).save() }
+        IsaBridgeV1 { config: self.config.lock().save() }
     }
 
     fn restore(&self, state: &IsaBridgeV1) -> Result<(), String> {
-        let mut config = lock_config(&self.config);
+        let mut config = self.config.lock();
         config.restore(&state.config)?;
         self.route(&config);
         Ok(())

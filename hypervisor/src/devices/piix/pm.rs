@@ -9,8 +9,10 @@
 //! ACPI tables can be written before the firmware runs.
 
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 use super::PowerManagementV1;
 use crate::base::{clock, layout};
@@ -107,17 +109,13 @@ impl PowerManagement {
 
     /// Raises the timer's ACPI event if it is due, and returns the current tick count.
     fn advance(&self) -> u64 {
-        let timer = &mut self.lock().timer;
+        let timer = &mut self.state.lock().timer;
         let ticks = timer.ticks(clock::boottime_ns());
         if ticks >= timer.overflow_at {
             timer.overflow_at = next_overflow(ticks);
             self.acpi_pm.raise_timer_event();
         }
         ticks
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -155,7 +153,7 @@ impl PortDevice for PowerManagement {
 
 impl MovablePortDevice for PowerManagement {
     fn offset_of(&self, port: u16) -> Option<u16> {
-        let config = &self.lock().config;
+        let config = &self.state.lock().config;
         let is_enabled = config.dword(PM_MISC) as u8 & PM_PORTS_ENABLED != 0;
         let offset = port.checked_sub(config.dword(PM_BASE) as u16 & PM_BASE_MASK)?;
         (is_enabled && offset < PORT_COUNT).then_some(offset)
@@ -178,11 +176,11 @@ impl Timed for PowerManagement {
 /// boot.
 impl PciDevice for PowerManagement {
     fn config_read(&self, register: u8, data: &mut [u8]) {
-        self.lock().config.read(register, data);
+        self.state.lock().config.read(register, data);
     }
 
     fn config_write(&self, register: u8, data: &[u8]) {
-        self.lock().config.write(register, data);
+        self.state.lock().config.write(register, data);
     }
 
     fn io_offset(&self, port: u16) -> Option<u16> {
@@ -192,12 +190,12 @@ impl PciDevice for PowerManagement {
     fn io_read(&self, offset: u16, data: &mut [u8]) {
         data.fill(0);
         if let (SMBUS_STATUS, [status, ..]) = (offset, data) {
-            *status = self.lock().smbus_status;
+            *status = self.state.lock().smbus_status;
         }
     }
 
     fn io_write(&self, offset: u16, data: &[u8]) {
-        let status = &mut self.lock().smbus_status;
+        let status = &mut self.state.lock().smbus_status;
         match (offset, data) {
             (SMBUS_STATUS, [cleared, ..]) => *status &= !cleared,
             (SMBUS_CONTROL, [control, ..]) if control & SMBUS_START != 0 => {
@@ -212,7 +210,7 @@ impl SavedDevice for PowerManagement {
     type Form = PowerManagementV1;
 
     fn save(&self) -> PowerManagementV1 {
-        let State { config, timer, smbus_status } = &*self.lock();
+        let State { config, timer, smbus_status } = &*self.state.lock();
         let ticks = timer.ticks(clock::boottime_ns());
         PowerManagementV1 {
             config: config.save(),
@@ -223,7 +221,7 @@ impl SavedDevice for PowerManagement {
     }
 
     fn restore(&self, saved: &PowerManagementV1) -> Result<(), String> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.config.restore(&saved.config)?;
         state.timer = Timer::starting(saved.ticks, saved.has_overflowed, clock::boottime_ns());
         state.smbus_status = saved.smbus_status;

@@ -18,7 +18,9 @@ pub use terminal::Terminal;
 
 use std::io;
 use std::os::fd::BorrowedFd;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use crate::devices::guest_agent::Pipe;
 use virtio_queue::Queue;
@@ -93,12 +95,12 @@ impl Ports {
     }
 
     pub fn save_terminal(&self) -> TerminalV1 {
-        let control = lock(&self.controls)[CONSOLE_PORT];
+        let control = self.controls.lock()[CONSOLE_PORT];
         TerminalV1 { control, waiting: self.terminal.save() }
     }
 
     pub fn restore_terminal(&self, state: &TerminalV1) {
-        lock(&self.controls)[CONSOLE_PORT] = state.control;
+        self.controls.lock()[CONSOLE_PORT] = state.control;
         self.terminal.restore(&state.waiting);
     }
 }
@@ -107,19 +109,15 @@ impl SavedDevice for Ports {
     type Form = PortsV1;
 
     fn save(&self) -> PortsV1 {
-        PortsV1 { engine: self.engine.save(), agent: lock(&self.controls)[AGENT_PORT] }
+        PortsV1 { engine: self.engine.save(), agent: self.controls.lock()[AGENT_PORT] }
     }
 
     fn restore(&self, state: &PortsV1) -> Result<(), String> {
         self.engine.restore(&state.engine)?;
-        lock(&self.controls)[AGENT_PORT] = state.agent;
+        self.controls.lock()[AGENT_PORT] = state.agent;
         self.agent.set_open(state.agent.is_open);
         Ok(())
     }
-}
-
-fn lock(controls: &Mutex<Controls>) -> MutexGuard<'_, Controls> {
-    controls.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The backend that the device's thread runs.
@@ -158,7 +156,7 @@ impl Carrier {
             let Some(chain) = queues.pop(CONTROL_TO_DEVICE)? else { return Ok(count) };
             let mut message = [0; MESSAGE_BYTES];
             if chain.gather(queues.memory, &mut message)? == MESSAGE_BYTES {
-                let mut controls = lock(&self.controls);
+                let mut controls = self.controls.lock();
                 control::process_control(&mut controls, message);
                 self.agent.set_open(controls[AGENT_PORT].is_open);
             }
@@ -168,9 +166,9 @@ impl Carrier {
     }
 
     fn say(&self, queues: &mut Queues<'_>) -> Result<(), Broken> {
-        while control::owes(&lock(&self.controls)) {
+        while control::owes(&self.controls.lock()) {
             let Some(chain) = queues.pop(CONTROL_TO_DRIVER)? else { return Ok(()) };
-            let message = control::say(&mut lock(&self.controls)).unwrap_or_default();
+            let message = control::say(&mut self.controls.lock()).unwrap_or_default();
             let written = chain.scatter(queues.memory, &message)?;
             queues.push(CONTROL_TO_DRIVER, chain.head, written)?;
         }
@@ -243,7 +241,7 @@ impl VirtioDevice for Ports {
 
     fn reset(&self) {
         self.engine.reset();
-        *lock(&self.controls) = Controls::default();
+        *self.controls.lock() = Controls::default();
         self.agent.set_open(false);
     }
 }

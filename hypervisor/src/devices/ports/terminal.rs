@@ -1,8 +1,9 @@
 //! The host side of the virtio console: a ring buffer of guest output, and pending input.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use vmm_sys_util::eventfd::EventFd;
 
 use super::End;
@@ -30,7 +31,7 @@ impl Terminal {
 
     /// Queues input for the guest, and returns how many bytes were accepted.
     pub fn input(&self, bytes: &[u8]) -> usize {
-        let mut waiting = self.lock();
+        let mut waiting = self.waiting.lock();
         let taken = bytes.len().min(INPUT_BYTES_MAX.saturating_sub(waiting.len()));
         waiting.extend(&bytes[..taken]);
         drop(waiting);
@@ -40,15 +41,11 @@ impl Terminal {
     }
 
     pub(super) fn save(&self) -> Vec<u8> {
-        self.lock().iter().copied().collect()
+        self.waiting.lock().iter().copied().collect()
     }
 
     pub(super) fn restore(&self, waiting: &[u8]) {
-        *self.lock() = waiting.iter().copied().take(INPUT_BYTES_MAX).collect();
-    }
-
-    fn lock(&self) -> MutexGuard<'_, VecDeque<u8>> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.waiting.lock() = waiting.iter().copied().take(INPUT_BYTES_MAX).collect();
     }
 }
 
@@ -63,11 +60,11 @@ impl End for Terminal {
     }
 
     fn has_output(&self) -> bool {
-        !self.lock().is_empty()
+        !self.waiting.lock().is_empty()
     }
 
     fn take(&self, bytes_max: usize) -> Vec<u8> {
-        let mut waiting = self.lock();
+        let mut waiting = self.waiting.lock();
         let count = waiting.len().min(bytes_max);
         waiting.drain(..count).collect()
     }

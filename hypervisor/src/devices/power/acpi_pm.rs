@@ -9,7 +9,7 @@
 //! +10 enable
 //! ```
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use parking_lot::Mutex;
 
 use super::{AcpiPmV1, GeneralEventsV1};
 use crate::base::layout::{GENERAL_EVENT_PORT, PM1_EVENT_PORT};
@@ -54,7 +54,7 @@ impl AcpiPm {
     }
 
     pub fn is_timer_event_enabled(&self) -> bool {
-        self.lock().fixed.enable & TIMER != 0
+        self.registers.lock().fixed.enable & TIMER != 0
     }
 
     /// Raises a general-purpose event. It stays pending if the guest has not enabled it yet.
@@ -64,15 +64,15 @@ impl AcpiPm {
 
     /// Whether the guest has ever enabled this general-purpose event.
     pub fn has_listener(&self, event: u8) -> bool {
-        self.lock().general.known & 1 << event != 0
+        self.registers.lock().general.known & 1 << event != 0
     }
 
     pub fn save(&self) -> AcpiPmV1 {
-        self.lock().fixed
+        self.registers.lock().fixed
     }
 
     pub fn save_events(&self) -> GeneralEventsV1 {
-        self.lock().general
+        self.registers.lock().general
     }
 
     pub fn restore(&self, state: AcpiPmV1) {
@@ -84,13 +84,9 @@ impl AcpiPm {
     }
 
     fn change(&self, change: impl FnOnce(&mut Registers)) {
-        let mut registers = self.lock();
+        let mut registers = self.registers.lock();
         change(&mut registers);
         self.update_line(&registers);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Registers> {
-        self.registers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The interrupt is level-triggered: active while an enabled event is pending.
@@ -133,14 +129,14 @@ impl Registers {
 
 impl PortDevice for AcpiPm {
     fn read(&self, offset: u16, data: &mut [u8]) {
-        let image = self.lock().image();
+        let image = self.registers.lock().image();
         for (at, byte) in (usize::from(offset)..).zip(data) {
             *byte = image.get(at).copied().unwrap_or(0xff);
         }
     }
 
     fn write(&self, offset: u16, data: &[u8]) -> Option<GuestEnd> {
-        let mut registers = self.lock();
+        let mut registers = self.registers.lock();
         for (at, byte) in (offset..).zip(data) {
             registers.write_byte(at, *byte);
         }

@@ -15,7 +15,8 @@ pub use saved::Ps2V1;
 use std::collections::BTreeSet;
 use std::mem::take;
 use std::ops::Range;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use parking_lot::Mutex;
 
 use super::PortDevice;
 use super::line::Line;
@@ -60,7 +61,7 @@ impl Ps2 {
     /// Presses or releases a key. `code` is a key code as defined in `screen.proto`. The caller must have entered the
     /// vCPU gate.
     pub fn key(&self, code: u32, is_down: bool) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.release_stuck_keys();
         state.controller.keyboard.key(code, is_down);
         self.update(&mut state.controller);
@@ -68,7 +69,7 @@ impl Ps2 {
 
     /// Notes that a key was released while the guest was paused.
     pub fn release_later(&self, code: u32) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.controller.keyboard.pressed.contains(&code) {
             state.stuck_keys.insert(code);
         }
@@ -77,7 +78,7 @@ impl Ps2 {
     /// Releases the keys that would otherwise stay down after a pause or a restore. The caller must have entered the
     /// vCPU gate.
     pub fn release_stuck_keys(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.release_stuck_keys();
         self.update(&mut state.controller);
     }
@@ -85,13 +86,13 @@ impl Ps2 {
     /// Whether the keyboard's queue has room for more keys. It has none while the guest has many scan codes left to
     /// read.
     pub fn has_room(&self) -> bool {
-        self.lock().controller.keyboard.has_room()
+        self.state.lock().controller.keyboard.has_room()
     }
 
     /// Moves the mouse right and down, and turns its wheel up. Bits 0 to 2 of `buttons` are left, right and middle.
     /// The caller is inside the gate.
     pub fn move_mouse(&self, right: i32, down: i32, wheel: i8, buttons: u8) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.controller.mouse.report(right, down, wheel, buttons);
         self.update(&mut state.controller);
     }
@@ -105,17 +106,13 @@ impl Ps2 {
         self.keyboard_line.set(raised == Some(Channel::Keyboard));
         self.mouse_line.set(raised == Some(Channel::Mouse));
     }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl PortDevice for Ps2 {
     fn read(&self, offset: u16, data: &mut [u8]) {
         data.fill(0xff);
         let Some(byte) = data.first_mut() else { return };
-        let controller = &mut self.lock().controller;
+        let controller = &mut self.state.lock().controller;
         match offset {
             DATA => {
                 *byte = controller.read_data();
@@ -129,7 +126,7 @@ impl PortDevice for Ps2 {
     }
 
     fn write(&self, offset: u16, data: &[u8]) -> Option<GuestEnd> {
-        let controller = &mut self.lock().controller;
+        let controller = &mut self.state.lock().controller;
         let end = match offset {
             DATA => controller.write_data(*data.first()?),
             CONTROL => controller.write_command(*data.first()?),
@@ -144,13 +141,13 @@ impl SavedDevice for Ps2 {
     type Form = Ps2V1;
 
     fn save(&self) -> Ps2V1 {
-        self.lock().controller.clone()
+        self.state.lock().controller.clone()
     }
 
     fn restore(&self, saved: &Ps2V1) -> Result<(), String> {
         saved.keyboard.check()?;
         saved.mouse.check()?;
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         // The viewer that held these keys down was connected to another VMM and cannot release them, so mark them as
         // stuck.
         *state = State { controller: saved.clone(), stuck_keys: saved.keyboard.pressed.clone() };

@@ -8,8 +8,10 @@ mod saved;
 
 pub use saved::{DateV1, RtcV1};
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 use super::PortDevice;
 use super::cmos::Cmos;
@@ -38,12 +40,12 @@ impl Rtc {
     }
 
     pub fn set_ahead(&self, minutes: i32) {
-        self.lock().set_ahead(minutes);
+        self.state.lock().set_ahead(minutes);
     }
 
     /// The offset of the guest's time zone, which the cluster stores for the next boot.
     pub fn zone_minutes(&self) -> Option<i32> {
-        self.lock().zone_minutes()
+        self.state.lock().zone_minutes()
     }
 
     /// Runs `access` on the clock's registers. Then updates the interrupt line, and reschedules the timer thread if the
@@ -63,15 +65,11 @@ impl Rtc {
         state.advance(clock::wall_ns());
         self.line.set(state.is_interrupting());
     }
-
-    fn lock(&self) -> MutexGuard<'_, RtcV1> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl PortDevice for Rtc {
     fn read(&self, offset: u16, data: &mut [u8]) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         for (at, byte) in (offset..).zip(data) {
             *byte = match at {
                 DATA if state.is_clock_selected() => self.access(&mut state, RtcV1::read),
@@ -82,7 +80,7 @@ impl PortDevice for Rtc {
     }
 
     fn write(&self, offset: u16, data: &[u8]) -> Option<GuestEnd> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         for (at, byte) in (offset..).zip(data) {
             match at {
                 INDEX => state.index = byte & INDEX_MASK,
@@ -97,7 +95,7 @@ impl PortDevice for Rtc {
 
 impl Timed for Rtc {
     fn tick(&self) -> Option<Duration> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         self.advance(&mut state);
         state.next_interrupt_ns().map(Duration::from_nanos)
     }
@@ -111,11 +109,11 @@ impl SavedDevice for Rtc {
     type Form = RtcV1;
 
     fn save(&self) -> RtcV1 {
-        self.lock().clone()
+        self.state.lock().clone()
     }
 
     fn restore(&self, state: &RtcV1) -> Result<(), String> {
-        *self.lock() = state.clone();
+        *self.state.lock() = state.clone();
         self.line.set(state.is_interrupting());
         Ok(())
     }

@@ -6,8 +6,9 @@ pub use saved::SerialV1;
 
 use std::collections::VecDeque;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use vm_superio::serial::NoEvents;
 use vm_superio::{Serial as Uart, Trigger};
 use vmm_sys_util::eventfd::EventFd;
@@ -62,7 +63,7 @@ impl Serial {
 
     /// Queues input for the guest, and returns how many bytes were accepted.
     pub fn input(&self, bytes: &[u8]) -> usize {
-        let mut port = self.lock();
+        let mut port = self.port.lock();
         let room = INPUT_BYTES_MAX.saturating_sub(port.waiting.len());
         let taken = bytes.len().min(room);
         port.waiting.extend(&bytes[..taken]);
@@ -75,14 +76,14 @@ impl Serial {
     /// interrupt is harmless.
     pub fn kick(&self) {
         const NONE_PENDING: u8 = 1;
-        let is_pending = self.lock().uart.state().interrupt_identification & NONE_PENDING == 0;
+        let is_pending = self.port.lock().uart.state().interrupt_identification & NONE_PENDING == 0;
         if is_pending && let Err(error) = self.line.trigger() {
             tracing::warn!(%error, "the interrupt of the serial port cannot be raised");
         }
     }
 
     pub fn save(&self) -> SerialV1 {
-        let port = self.lock();
+        let port = self.port.lock();
         SerialV1::new(&port.uart.state(), port.waiting.iter().copied().collect())
     }
 
@@ -93,12 +94,8 @@ impl Serial {
             Uart::from_state(&registers, self.line.clone(), NoEvents, output).map_err(|error| {
                 SavedError::Mismatch { kind: "serial".into(), why: format!("{error:?}") }
             })?;
-        *self.lock() = Port { uart, waiting };
+        *self.port.lock() = Port { uart, waiting };
         Ok(())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Port> {
-        self.port.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -122,7 +119,7 @@ impl PortDevice for Serial {
     fn read(&self, offset: u16, data: &mut [u8]) {
         data.fill(0xff);
         let (Some(first), Ok(register)) = (data.first_mut(), u8::try_from(offset)) else { return };
-        let mut port = self.lock();
+        let mut port = self.port.lock();
         *first = port.uart.read(register);
         if register == 0 && !port.waiting.is_empty() {
             port.refill();
@@ -131,7 +128,7 @@ impl PortDevice for Serial {
 
     fn write(&self, offset: u16, data: &[u8]) -> Option<GuestEnd> {
         if let (Some(&byte), Ok(register)) = (data.first(), u8::try_from(offset))
-            && let Err(error) = self.lock().uart.write(register, byte)
+            && let Err(error) = self.port.lock().uart.write(register, byte)
         {
             tracing::debug!(?error, "serial output was lost");
         }

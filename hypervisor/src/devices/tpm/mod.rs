@@ -21,9 +21,11 @@ mod tests;
 
 pub use saved::{BlobsV1, CrbV1, TpmV1};
 
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use std::{io, thread};
+
+use parking_lot::{Condvar, Mutex};
 
 use super::MemoryDevice;
 use super::saved::SavedDevice;
@@ -103,7 +105,7 @@ impl Tpm {
 
     /// Loads the permanent state for a cold boot.
     pub fn power_on(&self) -> Result<(), TpmError> {
-        let mut backend = lock(&self.0.backend);
+        let mut backend = self.0.backend.lock();
         let permanent = match backend.store.load() {
             // The NVRAM disk is still being restored from a backup. The guest's first TPM command will wait for the
             // disk.
@@ -112,14 +114,14 @@ impl Tpm {
         };
         backend.power_on(permanent.as_deref(), None)?;
         let blobs = backend.swtpm.blobs()?;
-        lock(&self.0.state).blobs = Some(blobs);
+        self.0.state.lock().blobs = Some(blobs);
         Ok(())
     }
 }
 
 impl Drop for Tpm {
     fn drop(&mut self) {
-        lock(&self.0.state).is_dropped = true;
+        self.0.state.lock().is_dropped = true;
         self.0.changed.notify_one();
     }
 }
@@ -136,12 +138,12 @@ impl Backend {
 impl Shared {
     fn serve(&self) {
         while self.wait_for_command() && self.wait_for_standby() && self.wait_for_gate() {
-            let mut backend = lock(&self.backend);
-            let Some(command) = lock(&self.state).crb.command().map(<[u8]>::to_vec) else {
+            let mut backend = self.backend.lock();
+            let Some(command) = self.state.lock().crb.command().map(<[u8]>::to_vec) else {
                 continue;
             };
             let outcome = self.execute(&mut backend, &command);
-            let mut state = lock(&self.state);
+            let mut state = self.state.lock();
             match outcome {
                 Ok((response, blobs)) => {
                     state.blobs = Some(blobs);
@@ -161,7 +163,7 @@ impl Shared {
         backend: &mut Backend,
         command: &[u8],
     ) -> Result<(Vec<u8>, BlobsV1), TpmError> {
-        if lock(&self.state).blobs.is_none() {
+        if self.state.lock().blobs.is_none() {
             let permanent = self.through_gate(|| backend.store.load())?;
             backend.power_on(permanent.as_deref(), None)?;
         }
@@ -187,8 +189,9 @@ impl Shared {
     /// Waits until the guest starts a command. Returns false if the device was dropped.
     fn wait_for_command(&self) -> bool {
         let is_idle = |state: &mut State| !state.is_dropped && state.crb.command().is_none();
-        let state = self.changed.wait_while(lock(&self.state), is_idle);
-        !state.unwrap_or_else(PoisonError::into_inner).is_dropped
+        let mut state = self.state.lock();
+        self.changed.wait_while(&mut state, is_idle);
+        !state.is_dropped
     }
 
     /// Waits until any standby has the started command, which may write the disk. Returns false if the device was
@@ -196,13 +199,14 @@ impl Shared {
     fn wait_for_standby(&self) -> bool {
         let (barrier, ticket) = (&self.gate.barrier, self.gate.barrier.ticket());
         let is_held = |state: &mut State| !state.is_dropped && !barrier.admits(ticket);
-        let state = self.changed.wait_while(lock(&self.state), is_held);
-        !state.unwrap_or_else(PoisonError::into_inner).is_dropped
+        let mut state = self.state.lock();
+        self.changed.wait_while(&mut state, is_held);
+        !state.is_dropped
     }
 
     /// Waits until the gate is open. Returns false if the device was dropped.
     fn wait_for_gate(&self) -> bool {
-        while !lock(&self.state).is_dropped {
+        while !self.state.lock().is_dropped {
             if self.gate.wait_open_within(GATE_POLL_INTERVAL) {
                 return true;
             }
@@ -213,18 +217,18 @@ impl Shared {
 
 impl Outlet for Shared {
     fn release(&self, _: bool) {
-        let _state = lock(&self.state);
+        let _state = self.state.lock();
         self.changed.notify_one();
     }
 }
 
 impl MemoryDevice for Tpm {
     fn read(&self, offset: u64, data: &mut [u8]) {
-        lock(&self.0.state).crb.read(offset, data);
+        self.0.state.lock().crb.read(offset, data);
     }
 
     fn write(&self, offset: u64, data: &[u8]) {
-        lock(&self.0.state).crb.write(offset, data);
+        self.0.state.lock().crb.write(offset, data);
         if offset == crb::START {
             self.0.changed.notify_one();
         }
@@ -235,13 +239,13 @@ impl SavedDevice for Tpm {
     type Form = TpmV1;
 
     fn save(&self) -> TpmV1 {
-        let state = lock(&self.0.state);
+        let state = self.0.state.lock();
         TpmV1 { crb: state.crb.save(), blobs: state.blobs.clone() }
     }
 
     fn restore(&self, saved: &TpmV1) -> Result<(), String> {
         let crb = Crb::restored(&saved.crb)?;
-        let backend = lock(&self.0.backend);
+        let backend = self.0.backend.lock();
         if let Some(BlobsV1 { permanent, volatile }) = &saved.blobs {
             // Reject an empty state, for which swtpm would create a new TPM.
             if [permanent, volatile].iter().any(|it| !(1..=STATE_BYTES_MAX).contains(&it.len())) {
@@ -250,13 +254,9 @@ impl SavedDevice for Tpm {
             let loaded = backend.power_on(Some(permanent.as_slice()), Some(volatile.as_slice()));
             loaded.map_err(|error| error.to_string())?;
         }
-        let mut state = lock(&self.0.state);
+        let mut state = self.0.state.lock();
         (state.crb, state.blobs) = (crb, saved.blobs.clone());
         self.0.changed.notify_one();
         Ok(())
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -4,6 +4,7 @@ use std::io::{ErrorKind, Read, Write};
 use std::os::unix::net::UnixStream;
 
 use bellwether_test_support::wait::eventually;
+use parking_lot::MutexGuard;
 
 use super::crb::*;
 use super::store::COPY_BYTES;
@@ -71,16 +72,16 @@ impl Disk {
     }
 
     fn durable(&self) -> Vec<u8> {
-        lock(&self.0).durable.clone()
+        self.0.lock().durable.clone()
     }
 
     fn fail_after(&self, writes: usize, kind: ErrorKind) {
-        let mut platter = lock(&self.0);
+        let mut platter = self.0.lock();
         platter.fails_at = Some((platter.writes + writes, kind));
     }
 
     fn working(&self) -> io::Result<MutexGuard<'_, FakeDisk>> {
-        let platter = lock(&self.0);
+        let platter = self.0.lock();
         match platter.fails_at {
             Some((at, kind)) if platter.writes > at => Err(kind.into()),
             _ => Ok(platter),
@@ -152,7 +153,7 @@ impl Driver {
     fn faked(timeout: Duration) -> (Self, [UnixStream; 2]) {
         let [(control, theirs), (data, their_data)] = [(); 2].map(|()| UnixStream::pair().unwrap());
         let driver = Self::new(Swtpm::on(control, data, timeout), &Disk::blank());
-        lock(&driver.tpm.0.state).blobs = Some(BlobsV1 { permanent: vec![1], volatile: vec![2] });
+        driver.tpm.0.state.lock().blobs = Some(BlobsV1 { permanent: vec![1], volatile: vec![2] });
         driver.gate.release(Hold::NotStarted);
         (driver, [theirs, their_data])
     }
@@ -234,9 +235,9 @@ fn a_cold_boot_keeps_every_acknowledged_change_and_resets_the_pcrs() {
     for hex in [DEFINE_INDEX, WRITE_INDEX] {
         first.succeed(hex);
     }
-    let (after_power_loss, writes) = (Disk::holding(disk.durable()), lock(&disk.0).writes);
+    let (after_power_loss, writes) = (Disk::holding(disk.durable()), disk.0.lock().writes);
     first.succeed(EXTEND_PCR_16);
-    assert_eq!(lock(&disk.0).writes, writes, "only permanent state is written");
+    assert_eq!(disk.0.lock().writes, writes, "only permanent state is written");
 
     let second = Driver::booted(&after_power_loss);
     second.assert_index_is_kept();
@@ -289,7 +290,7 @@ fn a_response_waits_until_the_disk_has_the_change() {
     assert_eq!(code(&Driver::restored(&copy, &source.tpm.save()).response()), 0);
     Driver::booted(&copy).assert_index_is_kept();
 
-    lock(&disk.0).fails_at = None;
+    disk.0.lock().fails_at = None;
     source.gate.release(Hold::Save);
     assert_eq!(code(&source.response()), 0);
     let durable = disk.durable();
@@ -300,10 +301,10 @@ fn a_response_waits_until_the_disk_has_the_change() {
 fn a_disk_that_is_not_yet_readable_is_loaded_for_the_first_command() {
     let disk = Disk::holding(golden_disk());
     disk.fail_after(0, ErrorKind::WouldBlock);
-    lock(&disk.0).writes = 1;
+    disk.0.lock().writes = 1;
     let driver = Driver::real(&disk);
     driver.tpm.power_on().unwrap();
-    lock(&disk.0).fails_at = None;
+    disk.0.lock().fails_at = None;
     driver.gate.release(Hold::NotStarted);
     driver.succeed(STARTUP);
     driver.assert_index_is_kept();
@@ -344,7 +345,7 @@ fn one_damaged_copy_is_repaired_and_two_are_refused() {
         let disk = Disk::holding(damaged);
         let error = Driver::real(&disk).tpm.power_on().unwrap_err().to_string();
         assert!(error.contains("/nvram is damaged; restore"), "{error}");
-        assert_eq!(lock(&disk.0).writes, 0);
+        assert_eq!(disk.0.lock().writes, 0);
     }
 }
 

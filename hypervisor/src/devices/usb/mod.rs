@@ -19,8 +19,10 @@ mod tests;
 pub use saved::{Report, UhciV1};
 pub use tablet::POSITION_MAX;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 use super::intx::IntxFunction;
 use super::line::Line;
@@ -92,14 +94,14 @@ impl Uhci {
     /// Restarts the frame timer when the vCPU gate opens. The time for which the gate was closed does not count as
     /// frames.
     pub fn resume(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.frame_start_ns = None;
         self.hurry(&mut state);
     }
 
     /// Runs the frames that have ended by this time. The caller is inside the gate.
     pub fn advance(&self, now_ns: u64) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if !state.controller.is_running() {
             return;
         }
@@ -124,7 +126,7 @@ impl Uhci {
 
     /// Queues a pointer report for the guest. If no driver is polling the tablet, drops the report and returns false.
     pub fn point(&self, report: Report) -> bool {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let is_polled = state.controller.reaches_tablet() && state.controller.tablet.is_polled();
         if is_polled {
             state.controller.tablet.queue(report);
@@ -137,16 +139,12 @@ impl Uhci {
         state.busy_frames_left = BUSY_FRAMES;
         self.ticker.reschedule();
     }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Timed for Uhci {
     fn tick(&self) -> Option<Duration> {
         self.advance(clock::boottime_ns());
-        let state = self.lock();
+        let state = self.state.lock();
         let is_busy = state.busy_frames_left > 0;
         let period = if is_busy { Duration::from_nanos(FRAME_NS) } else { IDLE_PERIOD };
         state.controller.is_running().then_some(period)
@@ -183,11 +181,11 @@ impl PciDevice for Uhci {
         if offset == registers::FRAME_NUMBER && self.gate.is_open() {
             self.advance(clock::boottime_ns());
         }
-        self.lock().controller.read(offset, data);
+        self.state.lock().controller.read(offset, data);
     }
 
     fn io_write(&self, offset: u16, data: &[u8]) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let was_running = state.controller.is_running();
         for (offset, byte) in (offset..IO_BYTES).zip(data) {
             state.controller.write(offset, *byte);
@@ -208,13 +206,13 @@ impl SavedDevice for Uhci {
     type Form = UhciV1;
 
     fn save(&self) -> UhciV1 {
-        let state = self.lock();
+        let state = self.state.lock();
         UhciV1 { config: self.function.save(), controller: state.controller.clone() }
     }
 
     fn restore(&self, saved: &UhciV1) -> Result<(), String> {
         saved.controller.tablet.check()?;
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         self.function.restore(&saved.config)?;
         *state = State { controller: saved.controller.clone(), ..State::default() };
         Ok(())

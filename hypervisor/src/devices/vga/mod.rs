@@ -27,9 +27,10 @@ mod tests;
 pub use saved::VgaV1;
 
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bellwether_screen::{FrameError, Framebuffer};
+use parking_lot::Mutex;
 
 use super::pci::{ConfigSpace, PciDevice};
 use super::saved::SavedDevice;
@@ -107,13 +108,13 @@ impl Vga {
     /// The screen's width and height. This may block, because a vCPU holds the same lock while it waits for a page of
     /// video RAM to be restored.
     pub fn size(&self) -> (u32, u32) {
-        self.state().size().unwrap_or(BLANK_SIZE)
+        self.state.lock().size().unwrap_or(BLANK_SIZE)
     }
 
     /// Renders the current screen from video RAM. For a VM that is being restored, call this only after the state file
     /// has been loaded. The call may block while pages of video RAM are still being read from that file.
     pub fn render(&self) -> Result<Framebuffer, FrameError> {
-        let state = self.state().clone();
+        let state = self.state.lock().clone();
         let (size, State { registers, dispi }) = (state.size(), state);
         let (width, height) = size.unwrap_or(BLANK_SIZE);
         let mut screen = Framebuffer::new(width, height)?;
@@ -131,7 +132,7 @@ impl Vga {
 
     /// Changes the configuration space, and remaps video RAM to match its BAR.
     fn configure(&self, change: impl FnOnce(&mut ConfigSpace)) {
-        let mut config = self.config();
+        let mut config = self.config.lock();
         let before = config.memory_bar(FRAMEBUFFER_BAR);
         change(&mut config);
         let address = config.memory_bar(FRAMEBUFFER_BAR);
@@ -145,12 +146,12 @@ impl Vga {
 
     /// Reads consecutive ports from `first` on. A wide access is split into one access per byte.
     fn read_ports(&self, first: u16, data: &mut [u8]) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         (first..).zip(data).for_each(|(port, byte)| *byte = state.registers.read(port));
     }
 
     fn write_ports(&self, first: u16, data: &[u8]) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         (first..).zip(data).for_each(|(port, byte)| state.registers.write(port, *byte));
     }
 
@@ -160,14 +161,6 @@ impl Vga {
 
     fn window<'a>(&'a self, state: &'a mut State) -> Window<'a> {
         Window { registers: &mut state.registers, dispi: &state.dispi, ram: &self.ram }
-    }
-
-    fn config(&self) -> MutexGuard<'_, ConfigSpace> {
-        self.config.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -185,7 +178,7 @@ fn new_config() -> ConfigSpace {
 
 impl PciDevice for Vga {
     fn config_read(&self, register: u8, data: &mut [u8]) {
-        self.config().read(register, data);
+        self.config.lock().read(register, data);
     }
 
     fn config_write(&self, register: u8, data: &[u8]) {
@@ -193,7 +186,7 @@ impl PciDevice for Vga {
     }
 
     fn bar_offset(&self, address: u64) -> Option<u64> {
-        let offset = address.checked_sub(self.config().memory_bar(REGISTERS_BAR)?)?;
+        let offset = address.checked_sub(self.config.lock().memory_bar(REGISTERS_BAR)?)?;
         (offset < REGISTERS_BYTES.into()).then_some(offset)
     }
 
@@ -201,7 +194,7 @@ impl PciDevice for Vga {
         if MAPPED_PORTS.contains(&offset) {
             return self.read_ports(FIRST_MAPPED_PORT + (offset - MAPPED_PORTS.start) as u16, data);
         }
-        let dispi = self.state().dispi;
+        let dispi = self.state.lock().dispi;
         for (at, byte) in (offset..).zip(data) {
             *byte = if at < MAPPED_PORTS.start {
                 edid::edid().get(at as usize).copied().unwrap_or(0)
@@ -221,12 +214,12 @@ impl PciDevice for Vga {
         if MAPPED_PORTS.contains(&offset) {
             self.write_ports(FIRST_MAPPED_PORT + (offset - MAPPED_PORTS.start) as u16, data);
         } else if MAPPED_DISPI.contains(&offset) {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             for (index, word) in ((offset - MAPPED_DISPI.start) as u16 / 2..).zip(data.chunks(2)) {
                 self.write_dispi(&mut state, index, word);
             }
         } else if offset == BYTE_ORDER && (data == [BIG_ENDIAN; 4] || data == [LITTLE_ENDIAN; 4]) {
-            self.state().dispi.is_big_endian = data[0] == BIG_ENDIAN;
+            self.state.lock().dispi.is_big_endian = data[0] == BIG_ENDIAN;
         }
     }
 }
@@ -248,14 +241,14 @@ pub struct DispiPorts(pub Arc<Vga>);
 
 impl PortDevice for DispiPorts {
     fn read(&self, offset: u16, data: &mut [u8]) {
-        let dispi = self.0.state().dispi;
+        let dispi = self.0.state.lock().dispi;
         let value = if offset == 0 { dispi.index } else { dispi.read(dispi.index) };
         data.fill(0);
         data.iter_mut().zip(value.to_le_bytes()).for_each(|(to, from)| *to = from);
     }
 
     fn write(&self, offset: u16, data: &[u8]) -> Option<GuestEnd> {
-        let mut state = self.0.state();
+        let mut state = self.0.state.lock();
         match (offset, state.dispi.index) {
             (0, _) => state.dispi.index = to_number(data) as u16,
             (_, index) => self.0.write_dispi(&mut state, index, data),
@@ -267,13 +260,13 @@ impl PortDevice for DispiPorts {
 /// Serves the addresses in [`Vga::WINDOW`].
 impl MemoryDevice for Vga {
     fn read(&self, offset: u64, data: &mut [u8]) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let mut window = self.window(&mut state);
         (offset..).zip(data).for_each(|(at, byte)| *byte = window.read(at));
     }
 
     fn write(&self, offset: u64, data: &[u8]) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let window = self.window(&mut state);
         (offset..).zip(data).for_each(|(at, byte)| window.write(at, *byte));
     }
@@ -283,8 +276,8 @@ impl SavedDevice for Vga {
     type Form = VgaV1;
 
     fn save(&self) -> VgaV1 {
-        let State { registers, dispi } = self.state().clone();
-        VgaV1 { config: self.config().save(), registers, dispi }
+        let State { registers, dispi } = self.state.lock().clone();
+        VgaV1 { config: self.config.lock().save(), registers, dispi }
     }
 
     fn restore(&self, saved: &VgaV1) -> Result<(), String> {
@@ -296,7 +289,7 @@ impl SavedDevice for Vga {
         if !saved.dispi.is_valid() {
             return Err("the saved display mode is not one that this adapter can set".into());
         }
-        *self.state() = State { registers: saved.registers.clone(), dispi: saved.dispi };
+        *self.state.lock() = State { registers: saved.registers.clone(), dispi: saved.dispi };
         self.configure(|config| *config = restored);
         Ok(())
     }

@@ -11,11 +11,12 @@
 //! outside the gate, no request is outstanding. A save relies on that.
 
 use std::os::fd::BorrowedFd;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use std::{io, thread};
 
+use parking_lot::{Mutex, MutexGuard};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde::{Deserialize, Serialize};
 use virtio_queue::{Queue, QueueOwnedT, QueueT};
@@ -480,7 +481,7 @@ impl Engine {
 
     fn active(&self) -> MutexGuard<'_, Option<Active>> {
         self.waiters.fetch_add(1, Ordering::SeqCst);
-        let active = self.active.lock().unwrap_or_else(PoisonError::into_inner);
+        let active = self.active.lock();
         self.waiters.fetch_sub(1, Ordering::SeqCst);
         active
     }

@@ -4,8 +4,8 @@
 //! acknowledges. So the pin stays low while there is no driver, or while the driver polls, as firmware drivers do.
 
 use std::sync::atomic::{AtomicU8, Ordering, fence};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use vm_memory::{Bytes, GuestAddress};
 
 use super::Common;
@@ -34,7 +34,7 @@ impl Intx {
 
     /// Records two settings from the configuration space: whether MSI-X is enabled, and whether the pin is disabled.
     pub fn configure(&self, has_msix: bool, is_disabled: bool) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         (state.has_msix, state.is_disabled) = (has_msix, is_disabled);
     }
 
@@ -42,13 +42,13 @@ impl Intx {
     /// each change of the device status.
     pub fn set_driver(&self, common: &Common) {
         let queues = common.queues.iter().filter(|_| common.is_active());
-        self.lock().rings = queues.map(|queue| queue.driver).collect();
+        self.state.lock().rings = queues.map(|queue| queue.driver).collect();
     }
 
     /// Whether the driver wants an interrupt on the pin when this queue has used buffers.
     pub fn is_wanted_for(&self, queue: usize) -> bool {
         let ring = {
-            let state = self.lock();
+            let state = self.state.lock();
             state.rings.get(queue).copied().filter(|_| !state.has_msix)
         };
         // Make the new used index visible before reading `NO_INTERRUPT`. A driver clears that flag and then checks the
@@ -61,14 +61,10 @@ impl Intx {
     /// Sets the pin's level from the ISR status and the current settings. Returns whether an interrupt is pending, even
     /// if the pin is disabled.
     pub fn update(&self, isr: &AtomicU8) -> bool {
-        let state = self.lock();
+        let state = self.state.lock();
         let is_pending =
             !state.has_msix && !state.rings.is_empty() && isr.load(Ordering::SeqCst) != 0;
         self.line.set(is_pending && !state.is_disabled);
         is_pending
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,7 +1,8 @@
 //! MSI-X (PCI 3.0, 6.8.2): the vector table, masking, pending bits, and the KVM interrupt route of each vector.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use vmm_sys_util::eventfd::{EFD_NONBLOCK, EventFd};
 
 use super::{MsixEntryV1, read_image};
@@ -48,7 +49,7 @@ impl Msix {
 
     /// Interrupts the guest, or sets the pending bit if the vector is masked.
     pub fn trigger(&self, vector: u16) {
-        let mut table = self.lock();
+        let mut table = self.table.lock();
         let index = usize::from(vector);
         if table.control & CONTROL_ENABLE == 0 || index >= table.vectors.len() {
             return;
@@ -58,7 +59,7 @@ impl Msix {
 
     /// Handles a write to the message control register.
     pub fn set_control(&self, control: u16) {
-        let mut table = self.lock();
+        let mut table = self.table.lock();
         if table.control != control {
             table.control = control;
             self.apply(&mut table);
@@ -66,7 +67,7 @@ impl Msix {
     }
 
     pub fn read_table(&self, offset: u64, data: &mut [u8]) {
-        let table = self.lock();
+        let table = self.table.lock();
         data.fill(0);
         let Some(vector) = table.vectors.get((offset / ENTRY_BYTES) as usize) else { return };
         let image = image_of(&vector.entry);
@@ -79,7 +80,7 @@ impl Msix {
         if !matches!(data.len(), 4 | 8) || !offset.is_multiple_of(data.len() as u64) {
             return;
         }
-        let mut table = self.lock();
+        let mut table = self.table.lock();
         let index = (offset / ENTRY_BYTES) as usize;
         let Some(vector) = table.vectors.get_mut(index) else { return };
         for (at, dword) in ((offset % ENTRY_BYTES)..).step_by(4).zip(data.chunks(4)) {
@@ -89,18 +90,18 @@ impl Msix {
     }
 
     pub fn read_pending(&self, offset: u64, data: &mut [u8]) {
-        let image = self.lock().pending.to_le_bytes();
+        let image = self.table.lock().pending.to_le_bytes();
         read_image(&image, offset, data);
     }
 
     pub fn save(&self) -> (u16, Vec<MsixEntryV1>, u64) {
-        let table = self.lock();
+        let table = self.table.lock();
         (table.control, table.vectors.iter().map(|vector| vector.entry).collect(), table.pending)
     }
 
     /// Makes the table smaller.
     pub fn truncate(&self, vectors: usize) {
-        let mut table = self.lock();
+        let mut table = self.table.lock();
         let len = table.vectors.len().min(vectors);
         for vector in table.vectors.drain(len..) {
             self.router.remove_msi(&vector.event, vector.gsi);
@@ -115,7 +116,7 @@ impl Msix {
         entries: &[MsixEntryV1],
         pending: u64,
     ) -> Result<(), String> {
-        let mut table = self.lock();
+        let mut table = self.table.lock();
         if entries.len() != table.vectors.len() {
             return Err(format!(
                 "the saved state has {} MSI-X vectors, but the device has {}",
@@ -145,15 +146,11 @@ impl Msix {
             }
         }
     }
-
-    fn lock(&self) -> MutexGuard<'_, Table> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Drop for Msix {
     fn drop(&mut self) {
-        for vector in &self.lock().vectors {
+        for vector in &self.table.lock().vectors {
             self.router.remove_msi(&vector.event, vector.gsi);
         }
     }

@@ -10,9 +10,10 @@
 //! Disabling bus mastering resets the device. That may be all that a kernel does before a kexec, and the next kernel
 //! reuses the queues' memory. Some guests never enable bus mastering, so a device also works without it.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use vmm_sys_util::eventfd::EventFd;
 
 use super::common::{Effect, STATUS_FEATURES_OK};
@@ -89,14 +90,14 @@ impl VirtioPci {
     /// Assigns the BAR and registers the doorbells, as firmware would.
     pub fn map(&self, slot: usize) -> Result<(), KvmError> {
         let bar = layout::PCI_WINDOW_START + slot as u64 * layout::PCI_SLOT_BYTES;
-        let mut config = self.config();
+        let mut config = self.config.lock();
         config.space.set_bar0(bar as u32, BAR_BYTES);
         self.sync_doorbells(&mut config)
     }
 
     /// Unassigns the BAR, as after power-on, so that firmware can place it.
     pub fn unmap(&self) -> Result<(), KvmError> {
-        let mut config = self.config();
+        let mut config = self.config.lock();
         config.space.clear_bar0();
         self.sync_doorbells(&mut config)
     }
@@ -112,17 +113,17 @@ impl VirtioPci {
             self.unmap()?;
             self.device.limit_queues(queues);
             self.link.msix.truncate(queues + 1);
-            *self.config() = Config::new(self.device.as_ref(), &self.link);
-            *self.common() = Common::of(self.device.as_ref());
+            *self.config.lock() = Config::new(self.device.as_ref(), &self.link);
+            *self.common.lock() = Common::of(self.device.as_ref());
         }
-        let stays = self.config().space.has_bar0_of(&state.config);
+        let stays = self.config.lock().space.has_bar0_of(&state.config);
         if stays { Ok(()) } else { self.unmap() }
     }
 
     /// Unplugs the device permanently. Later writes by the guest cannot make it access guest memory or its backend.
     pub fn retire(&self) -> Result<(), KvmError> {
         {
-            let mut common = self.common();
+            let mut common = self.common.lock();
             self.is_retired.store(true, Ordering::SeqCst);
             self.reset(&mut common);
         }
@@ -135,14 +136,14 @@ impl VirtioPci {
 
     /// Whether a driver uses the device.
     pub fn is_active(&self) -> bool {
-        self.common().is_active()
+        self.common.lock().is_active()
     }
 
     pub fn save(&self) -> VirtioPciV1 {
-        let common = self.common();
+        let common = self.common.lock();
         let (msix_control, msix, msix_pending) = self.link.msix.save();
         VirtioPciV1 {
-            config: self.config().space.save(),
+            config: self.config.lock().space.save(),
             msix_control,
             msix,
             msix_pending,
@@ -160,7 +161,7 @@ impl VirtioPci {
 
     /// Restores the state. The interrupt routes are only staged; they take effect at the `IrqRouter`'s next commit.
     pub fn restore(&self, state: &VirtioPciV1) -> Result<(), String> {
-        let mut common = self.common();
+        let mut common = self.common.lock();
         if state.queues.len() != common.queues.len() {
             return Err(format!(
                 "the saved state has {} queues, but the device has {}",
@@ -173,7 +174,7 @@ impl VirtioPci {
         if unknown != 0 && state.status & STATUS_FEATURES_OK != 0 {
             return Err(format!("the driver uses features {unknown:#x} that this device lacks"));
         }
-        let mut config = self.config();
+        let mut config = self.config.lock();
         config.space.restore(&state.config)?;
         self.place_doorbells(&mut config);
         self.link.msix.restore(state.msix_control, &state.msix, state.msix_pending)?;
@@ -199,21 +200,13 @@ impl VirtioPci {
     /// Signals both the device and the driver, because a notification may have been lost in a migration. An extra
     /// one is harmless.
     pub fn kick(&self) {
-        if !self.common().is_active() {
+        if !self.common.lock().is_active() {
             return;
         }
         for (queue, event) in self.device.queue_events().iter().enumerate() {
             signal(event);
             self.link.notify_queue(queue);
         }
-    }
-
-    fn common(&self) -> MutexGuard<'_, Common> {
-        self.common.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn config(&self) -> MutexGuard<'_, Config> {
-        self.config.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn configure_pin(&self, config: &Config) {
@@ -271,7 +264,7 @@ impl VirtioPci {
     }
 
     fn write_common_word(&self, offset: u64, data: &[u8]) {
-        let mut common = self.common();
+        let mut common = self.common.lock();
         if self.is_retired() {
             return;
         }
@@ -317,7 +310,7 @@ fn signal(event: &EventFd) {
 
 impl PciDevice for VirtioPci {
     fn config_read(&self, register: u8, data: &mut [u8]) {
-        let mut config = self.config();
+        let mut config = self.config.lock();
         if config.is_window_data(register)
             && let Some((offset, length)) = config.window()
         {
@@ -333,7 +326,7 @@ impl PciDevice for VirtioPci {
     }
 
     fn config_write(&self, register: u8, data: &[u8]) {
-        let mut config = self.config();
+        let mut config = self.config.lock();
         if self.is_retired() {
             return;
         }
@@ -347,7 +340,7 @@ impl PciDevice for VirtioPci {
         let word = config.space.dword(config.window_at + WINDOW_DATA).to_le_bytes();
         drop(config);
         if is_cut_off {
-            self.reset(&mut self.common());
+            self.reset(&mut self.common.lock());
         }
         self.link.msix.set_control(control);
         if let Some((offset, length)) = window {
@@ -356,7 +349,7 @@ impl PciDevice for VirtioPci {
     }
 
     fn bar_offset(&self, address: u64) -> Option<u64> {
-        let offset = address.checked_sub(self.config().space.bar0()?)?;
+        let offset = address.checked_sub(self.config.lock().space.bar0()?)?;
         (offset < u64::from(BAR_BYTES)).then_some(offset)
     }
 
@@ -365,7 +358,7 @@ impl PciDevice for VirtioPci {
         let at = offset & !REGION_MASK;
         match offset & REGION_MASK {
             COMMON => {
-                let image = self.common().image(self.link.needs_reset());
+                let image = self.common.lock().image(self.link.needs_reset());
                 read_image(&image, at, data);
             }
             ISR if at == 0 => {

@@ -15,11 +15,12 @@ mod timer;
 
 pub use saved::WatchdogV1;
 
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use std::{io, thread};
 
 use bellwether_memory::GuestRam;
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::pci::{ConfigSpace, PciDevice};
 use super::saved::{SavedError, mismatch};
@@ -74,11 +75,11 @@ impl Watchdog {
 
     /// Unassigns the BAR, as after power-on.
     pub fn unmap(&self) {
-        self.lock().config.clear_bar0();
+        self.state.lock().config.clear_bar0();
     }
 
     pub fn save(&self) -> WatchdogV1 {
-        let state = self.lock();
+        let state = self.state.lock();
         WatchdogV1 { config: state.config.save(), timer: state.timer }
     }
 
@@ -86,7 +87,7 @@ impl Watchdog {
         // Start from a new configuration space, because the guest may have made the current lock register read-only.
         let mut config = new_config();
         config.restore(&saved.config).map_err(mismatch::<WatchdogV1>)?;
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.config = config;
         state.keep_locked();
         state.timer = saved.timer;
@@ -109,11 +110,10 @@ impl Watchdog {
     /// Waits until the timer is running, and then sleeps for at most `STEP`. Returns true if the watchdog has expired.
     fn wait(&self) -> bool {
         let is_idle = |state: &mut State| state.timer.left_ns().is_none();
-        let state = self.changed.wait_while(self.lock(), is_idle);
-        let state = state.unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
+        self.changed.wait_while(&mut state, is_idle);
         let left = Duration::from_nanos(state.timer.left_ns().unwrap_or(0));
-        let waited = self.changed.wait_timeout(state, left.min(STEP));
-        let mut state = waited.unwrap_or_else(PoisonError::into_inner).0;
+        self.changed.wait_for(&mut state, left.min(STEP));
         let free_since = self.gate.open_since().filter(|_| self.ram.is_whole());
         state.count(free_since, clock::boottime_ns())
     }
@@ -123,10 +123,6 @@ impl Watchdog {
         state.counted_ns = clock::boottime_ns();
         drop(state);
         self.changed.notify_all();
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -164,11 +160,11 @@ fn new_config() -> ConfigSpace {
 
 impl PciDevice for Watchdog {
     fn config_read(&self, register: u8, data: &mut [u8]) {
-        self.lock().config.read(register, data);
+        self.state.lock().config.read(register, data);
     }
 
     fn config_write(&self, register: u8, data: &[u8]) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.config.write(register, data);
         state.keep_locked();
         let mode = state.mode();
@@ -179,19 +175,19 @@ impl PciDevice for Watchdog {
     }
 
     fn bar_offset(&self, address: u64) -> Option<u64> {
-        let offset = address.checked_sub(self.lock().config.bar0()?)?;
+        let offset = address.checked_sub(self.state.lock().config.bar0()?)?;
         (offset < u64::from(REGISTERS_BYTES)).then_some(offset)
     }
 
     fn bar_read(&self, offset: u64, data: &mut [u8]) {
-        let word = self.lock().timer.read(offset).to_le_bytes();
+        let word = self.state.lock().timer.read(offset).to_le_bytes();
         for (index, byte) in data.iter_mut().enumerate() {
             *byte = word.get(index).copied().unwrap_or(0);
         }
     }
 
     fn bar_write(&self, offset: u64, data: &[u8]) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let mode = state.mode();
         if state.timer.write(offset, to_number(data) as u32, mode) {
             self.begin_counting(state);
@@ -239,7 +235,7 @@ mod tests {
     fn only_the_guests_run_time_is_counted() {
         const SECOND: u64 = 1_000_000_000;
         let (watchdog, _receiver) = started(2 * TICKS_A_SECOND);
-        let mut state = watchdog.lock();
+        let mut state = watchdog.state.lock();
         let begun = state.counted_ns;
         let mut left = |free_since: Option<u64>, at: u64| {
             assert!(!state.count(free_since.map(|since| begun + since), begun + at));

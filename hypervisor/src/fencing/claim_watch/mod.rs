@@ -20,14 +20,15 @@
 mod luns;
 mod promise;
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use bellwether_claim::{CEPH_SESSION_TIMEOUT, Claim, ClaimError, server_lease};
 use bellwether_schedule::be_prompt;
 use bellwether_types::{FencingMethod, VmmReason};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use self::luns::LunWatch;
 use self::promise::Promise;
@@ -137,9 +138,9 @@ impl WatchedClaim {
 
 impl Drop for WatchedClaim {
     fn drop(&mut self) {
-        *lock(&self.0.is_over) = true;
+        *self.0.is_over.lock() = true;
         self.0.ended.notify_all();
-        drop(lock(&self.0.luns).take());
+        drop(self.0.luns.lock().take());
         // Release the claim here, because the caller relies on that. Otherwise it would be released only when the last
         // thread drops its reference.
         drop(self.0.claim().take());
@@ -148,7 +149,7 @@ impl Drop for WatchedClaim {
 
 impl Shared {
     fn claim(&self) -> MutexGuard<'_, Option<Claim>> {
-        lock(&self.claim)
+        self.claim.lock()
     }
 
     fn with<T>(&self, work: impl FnOnce(&mut Claim) -> T) -> Option<T> {
@@ -194,8 +195,8 @@ impl Shared {
     }
 
     fn ensure_lun_watch(&self) {
-        let mut luns = lock(&self.luns);
-        if luns.is_none() && !*lock(&self.is_over) {
+        let mut luns = self.luns.lock();
+        if luns.is_none() && !*self.is_over.lock() {
             match LunWatch::start_if_needed(&*self.status) {
                 Ok(watch) => *luns = watch,
                 Err(error) => tracing::warn!(%error, "cannot start the thread that watches LUNs"),
@@ -228,7 +229,7 @@ impl Shared {
     fn hold_if_silent(&self, contact: ServerContact) {
         // Keep `is_over` locked from checking it until the vCPU gate's hold is set. Whoever drops the `WatchedClaim`
         // releases that hold afterwards, and this thread must not set it again after that.
-        let is_over = lock(&self.is_over);
+        let is_over = self.is_over.lock();
         if contact == ServerContact::TooLongAgo && !*is_over && !self.gate.is_held(Hold::Claim) {
             let why =
                 "the shared storage is not responding, and its server may have revoked the locks";
@@ -277,8 +278,9 @@ impl Shared {
 
     /// Sleeps for `pause`. Returns true if the watch has ended.
     fn wait(&self, pause: Duration) -> bool {
-        let waited = self.ended.wait_timeout_while(lock(&self.is_over), pause, |over| !*over);
-        *waited.unwrap_or_else(PoisonError::into_inner).0
+        let mut is_over = self.is_over.lock();
+        self.ended.wait_while_for(&mut is_over, |is_over| !*is_over, pause);
+        *is_over
     }
 }
 
@@ -287,10 +289,6 @@ impl Shared {
 /// chance to use the claim.
 fn rest_of(period: Duration, took: Duration) -> Duration {
     period.saturating_sub(took).max(period / 10)
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The status reason for a guest that is paused because its claim was lost. The agent reports the VM as failed if the
@@ -324,7 +322,7 @@ mod tests {
         }
 
         fn set_claim_fault(&self, reason: &str) {
-            *lock(&self.claim_fault) = reason.to_owned();
+            *self.claim_fault.lock() = reason.to_owned();
         }
     }
 
@@ -358,7 +356,7 @@ mod tests {
         assert_eq!(shared.judge(failed()), Next::AfterPeriod);
         assert!(!gate.is_open());
         assert!(
-            lock(&status.claim_fault).starts_with("claim-lost: claim c: writing the record failed")
+            status.claim_fault.lock().starts_with("claim-lost: claim c: writing the record failed")
         );
         gate.hold(Hold::Administrator);
         assert_eq!(shared.judge(Ok(0)), Next::AfterPeriod);
@@ -371,7 +369,7 @@ mod tests {
     fn silence_does_not_pause_after_the_watch_has_ended() {
         let shared = shared(Some(Duration::from_secs(3)));
         for is_over in [true, false] {
-            *lock(&shared.is_over) = is_over;
+            *shared.is_over.lock() = is_over;
             shared.hold_if_silent(ServerContact::TooLongAgo);
             assert_eq!(shared.gate.is_held(Hold::Claim), !is_over);
         }
@@ -385,7 +383,7 @@ mod tests {
         let lookups = std::cell::Cell::new(0);
         shared.listen(|| {
             lookups.set(lookups.get() + 1);
-            *lock(&shared.is_over) = lookups.get() == 2;
+            *shared.is_over.lock() = lookups.get() == 2;
             Duration::from_secs(3)
         });
         assert!(shared.gate.is_held(Hold::Claim));
@@ -398,7 +396,7 @@ mod tests {
             Shared { status: Arc::clone(&status) as _, ..shared(Some(Duration::from_secs(3))) };
         let error = ClaimError::ShutOut { path: "c".into(), why: "another owner".into() };
         assert_eq!(shared.judge(Err(error)), Next::Never);
-        assert!(lock(&status.claim_fault).starts_with("claim-lost: for good: "));
+        assert!(status.claim_fault.lock().starts_with("claim-lost: for good: "));
         assert!(!shared.gate.is_open() && !shared.is_revoked.load(Ordering::SeqCst));
     }
 
@@ -425,7 +423,7 @@ mod tests {
         let shared =
             Shared { status: Arc::clone(&status) as _, ..shared(Some(Duration::from_secs(3))) };
         shared.hold_if_silent(ServerContact::TooLongAgo);
-        assert!(lock(&status.claim_fault).starts_with("storage-silent: "));
+        assert!(status.claim_fault.lock().starts_with("storage-silent: "));
         let long_ago = boottime_ns().saturating_sub(Duration::from_secs(4).as_nanos() as u64);
         assert_eq!(shared.judge(Ok(long_ago)), Next::AtOnce);
         assert!(!shared.gate.is_open());

@@ -1,8 +1,9 @@
 //! The keyboard and the pointer: the i8042 always, and a USB tablet if there is a display.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use bellwether_types::vm::Display;
+use parking_lot::Mutex;
 
 use super::Board;
 use crate::base::gate::Gate;
@@ -81,7 +82,7 @@ impl Input {
     pub fn pointer(&self, x: u32, y: u32, width: u32, height: u32, buttons: u32) {
         let Some(_pass) = self.gate.try_enter(None) else { return };
         let (x, y) = (x.min(width.saturating_sub(1)), y.min(height.saturating_sub(1)));
-        let mut last = self.last_pointer.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.last_pointer.lock();
         let before = last.replace(Pointer { x, y, buttons });
         let before = before.unwrap_or(Pointer { x, y, buttons: 0 });
         // A screen viewer sends each step of the mouse wheel as a button press and a release, so only new presses

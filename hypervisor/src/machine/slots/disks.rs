@@ -49,11 +49,11 @@ impl Plugs {
         for unit in self.disks().iter().filter(|unit| unit.bus() == bus) {
             controller.attach(&unit.device);
         }
-        self.lock().controllers.push((bus, controller));
+        self.plugged.lock().controllers.push((bus, controller));
     }
 
     fn controllers_of(&self, unit: &DiskUnit) -> Vec<Arc<dyn DiskController>> {
-        let plugged = self.lock();
+        let plugged = self.plugged.lock();
         let controllers = plugged.controllers.iter().filter(|(bus, _)| *bus == unit.bus());
         controllers.map(|(_, controller)| Arc::clone(controller)).collect()
     }
@@ -71,7 +71,7 @@ impl Plugs {
         if let Some(virtio) = &unit.virtio {
             self.pci.set(unit.slot, Some(Arc::clone(&virtio.transport) as _));
         }
-        let mut plugged = self.lock();
+        let mut plugged = self.plugged.lock();
         plugged.devices.disks.push(spec);
         plugged.disks.push(Arc::clone(&unit));
         Ok(unit)
@@ -84,14 +84,14 @@ impl Plugs {
         backend: Backend,
         spec: DiskSpec,
     ) -> Result<Arc<DiskUnit>, MachineError> {
-        let position = self.lock().disks.iter().position(|unit| unit.slot == old.slot);
+        let position = self.plugged.lock().disks.iter().position(|unit| unit.slot == old.slot);
         if old.virtio.is_some() {
             self.detach_disk(old)?;
         }
         self.remove(old.slot);
         let unit = self.insert_disk(backend, spec)?;
         if let Some(position) = position {
-            let mut plugged = self.lock();
+            let mut plugged = self.plugged.lock();
             plugged.disks[position..].rotate_right(1);
             plugged.devices.disks[position..].rotate_right(1);
         }

@@ -8,11 +8,12 @@ pub use nics::{Nic, NicUnit};
 
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bellwether_memory::GuestRam;
 use bellwether_types::vm::{DiskBus, DiskSpec, MachineType, NicSpec, Spec};
 use bellwether_types::{Mac, VmId};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::GuestMemory;
@@ -228,16 +229,16 @@ impl Plugs {
     }
 
     pub fn devices(&self) -> Devices {
-        self.lock().devices.clone()
+        self.plugged.lock().devices.clone()
     }
 
     pub fn disks(&self) -> Vec<Arc<DiskUnit>> {
-        self.lock().disks.clone()
+        self.plugged.lock().disks.clone()
     }
 
     /// The disk with this path, and its specification.
     pub fn disk_at(&self, path: &Path) -> Result<(Arc<DiskUnit>, DiskSpec), DiskError> {
-        let plugged = self.lock();
+        let plugged = self.plugged.lock();
         let mut disks = plugged.disks.iter().zip(&plugged.devices.disks);
         let found = disks.find(|(_, spec)| spec.path == path);
         let (unit, spec) = found.ok_or_else(|| DiskError::Absent { path: path.to_owned() })?;
@@ -252,7 +253,7 @@ impl Plugs {
         let plugged = Arc::downgrade(&self.plugged);
         move || {
             let plugged = plugged.upgrade()?;
-            let plugged = plugged.lock().unwrap_or_else(PoisonError::into_inner);
+            let plugged = plugged.lock();
             let at = plugged.devices.disks.iter().position(|disk| disk.options.bus == bus)?;
             Some(Arc::clone(&plugged.disks[at].device))
         }
@@ -270,7 +271,7 @@ impl Plugs {
     }
 
     pub fn transports(&self) -> Vec<Arc<VirtioPci>> {
-        let plugged = self.lock();
+        let plugged = self.plugged.lock();
         let disks =
             plugged.disks.iter().filter_map(|it| Some(Arc::clone(&it.virtio.as_ref()?.transport)));
         disks
@@ -288,7 +289,7 @@ impl Plugs {
     }
 
     fn check_free(&self, first: usize, slot: usize, slots: usize) -> Result<(), MachineError> {
-        let plugged = self.lock();
+        let plugged = self.plugged.lock();
         let mut taken =
             plugged.disks.iter().map(|it| it.slot).chain(plugged.nics.iter().map(|it| it.slot));
         if slot < slots && !taken.any(|taken| taken == first + slot) {
@@ -307,7 +308,7 @@ impl Plugs {
     /// Forgets a detached device. It is destroyed when its last reference is dropped.
     pub fn remove(&self, slot: usize) {
         self.ports.clear(slot);
-        let mut plugged = self.lock();
+        let mut plugged = self.plugged.lock();
         let Plugged { devices, disks, nics, .. } = &mut *plugged;
         if let Some(index) = disks.iter().position(|unit| unit.slot == slot) {
             devices.disks.remove(index);
@@ -338,9 +339,5 @@ impl Plugs {
             has_changed = true;
         }
         Ok(has_changed)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Plugged> {
-        self.plugged.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

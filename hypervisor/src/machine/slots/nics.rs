@@ -80,7 +80,7 @@ impl Nic {
 
 impl Plugs {
     pub fn nics(&self) -> Vec<Arc<NicUnit>> {
-        self.lock().nics.clone()
+        self.plugged.lock().nics.clone()
     }
 
     /// Puts a NIC onto the bus. Its tap is not connected yet.
@@ -94,7 +94,7 @@ impl Plugs {
         };
         self.pci.set(slot, Some(device.function()));
         let unit = Arc::new(NicUnit { slot, device });
-        let mut plugged = self.lock();
+        let mut plugged = self.plugged.lock();
         plugged.devices.nics.push(spec);
         plugged.nics.push(Arc::clone(&unit));
         Ok(unit)

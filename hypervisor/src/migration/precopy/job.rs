@@ -4,8 +4,8 @@ mod distant;
 
 use std::mem::replace;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use std::{fmt, thread};
 
@@ -14,6 +14,7 @@ use bellwether_memory::{
     collect_dirty,
 };
 use bellwether_statefile::{Form, Identity, PAGE_SIZE, StateFileError};
+use parking_lot::Mutex;
 
 use super::progress::{Phase, Watched};
 use super::{Convergence, LastRounds, Limits, Output, Round, RoundDecision, window_in_round_zero};
@@ -579,7 +580,7 @@ impl<'a> FlowControl<'a> {
     /// from guests, and would not shorten the migration. This never fails: a stalled destination is ignored until it
     /// makes progress again.
     fn keep_close(&self) {
-        let mut silent_at = self.silent_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut silent_at = self.silent_at.lock();
         let read = self.watched.bytes_read();
         let window = window_in_round_zero(read, self.begun.elapsed());
         if *silent_at != Some(read)

@@ -1,10 +1,11 @@
 //! The published progress of a pre-copy: statistics, and the pieces of the file that are complete.
 
 use std::path::PathBuf;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bellwether_memory::Piece;
+use parking_lot::{Condvar, Mutex};
 use tokio::sync::watch;
 
 /// The phase of a pre-copy.
@@ -90,7 +91,7 @@ impl Watched {
     pub fn add_piece(&self, piece: Piece) {
         let bytes = piece.bytes();
         let pieces = {
-            let mut pieces = self.pieces();
+            let mut pieces = self.pieces.lock();
             pieces.all.push(piece);
             pieces.unread_bytes += bytes;
             pieces.all.len()
@@ -111,14 +112,14 @@ impl Watched {
 
     /// Returns up to `most` pieces, starting at index `from`.
     pub fn pieces_from(&self, from: usize, most: usize) -> Vec<Piece> {
-        let pieces = self.pieces();
+        let pieces = self.pieces.lock();
         pieces.all.iter().skip(from).take(most).cloned().collect()
     }
 
     /// Records that the destination has read the first `count` pieces. A lower count than before is ignored,
     /// because a new leader counts from 0 again.
     pub fn acknowledge(&self, count: usize) {
-        let mut pieces = self.pieces();
+        let mut pieces = self.pieces.lock();
         let before = pieces.read.unwrap_or(0);
         let count = count.clamp(before, pieces.all.len());
         let bytes: u64 = pieces.all[before..count].iter().map(Piece::bytes).sum();
@@ -131,29 +132,26 @@ impl Watched {
     /// The time since the destination's last acknowledgement. An acknowledgement counts even if it reported no new
     /// pieces.
     pub fn silence(&self) -> Option<Duration> {
-        self.pieces().acknowledged_at.map(|at| at.elapsed())
+        self.pieces.lock().acknowledged_at.map(|at| at.elapsed())
     }
 
     /// The bytes that the destination has read.
     pub fn bytes_read(&self) -> u64 {
-        self.pieces().read_bytes
+        self.pieces.lock().read_bytes
     }
 
     /// The bytes that the destination has yet to read.
     pub fn backlog(&self) -> u64 {
-        self.pieces().backlog()
+        self.pieces.lock().backlog()
     }
 
     /// Waits up to `longest` until the destination has fewer than `backlog` bytes left to read. Returns false on
     /// timeout.
     pub fn wait_backlog_below(&self, backlog: u64, longest: Duration) -> bool {
         let is_behind = |pieces: &mut Pieces| pieces.backlog() >= backlog;
-        let waited = self.acknowledged.wait_timeout_while(self.pieces(), longest, is_behind);
-        !waited.unwrap_or_else(PoisonError::into_inner).1.timed_out()
-    }
-
-    fn pieces(&self) -> MutexGuard<'_, Pieces> {
-        self.pieces.lock().unwrap_or_else(PoisonError::into_inner)
+        let mut pieces = self.pieces.lock();
+        self.acknowledged.wait_while_for(&mut pieces, is_behind, longest);
+        pieces.backlog() < backlog
     }
 }
 

@@ -16,13 +16,14 @@ use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bellwether_broker::fs::{self, Open};
 use bellwether_statefile::AlignedBuf;
 use bellwether_tracking::{BLOCK_BYTES, Bitmap, Cut};
 use bellwether_types::VmId;
+use parking_lot::Mutex;
 
 use crate::base::clock;
 use crate::base::gate::{Gate, Hold};
@@ -140,7 +141,7 @@ impl Point {
     /// Reads a range as it was at the point's instant, and then stops preserving that range. The range must lie within
     /// the disk.
     fn read(&self, disk: &PointDisk, offset: u64, into: &mut [u8]) -> Result<(), PointError> {
-        let mut buffer = self.buffer.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut buffer = self.buffer.lock();
         let (end, mut at) = (offset + into.len() as u64, offset);
         while at < end {
             let start = at - at % BLOCK_BYTES;

@@ -4,11 +4,11 @@
 //! are too many, it asks for a sync, and may stop the vCPUs until then.
 
 use std::io;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bellwether_memory::{DirtyLog, GuestRam, PageSet, StopSignal, collect_dirty};
 use bellwether_statefile::PAGE_SIZE;
+use parking_lot::Mutex;
 
 use crate::base::gate::Gate;
 use crate::migration::network::SYNC_BYTES_MAX;
@@ -48,7 +48,7 @@ impl<'a> Backlog<'a> {
     /// Bounds the backlog until `stop` is set, and then releases the brake.
     pub fn keep_bounded(&self, may_brake: bool, stop: &StopSignal) {
         while !stop.wait(CHECK_INTERVAL) {
-            let mut dirty = self.lock();
+            let mut dirty = self.dirty.lock();
             if dirty.braked_at.is_some() || dirty.taken_at.elapsed() < CHECK_INTERVAL / 2 {
                 continue;
             }
@@ -67,7 +67,7 @@ impl<'a> Backlog<'a> {
     /// Passes the pages to `copy`, which must clear them, and releases the brake. Also returns for how long that was on.
     /// The gate must be frozen.
     pub fn take<T>(&self, copy: impl FnOnce(&mut PageSet) -> T) -> io::Result<(T, Duration)> {
-        let mut dirty = self.lock();
+        let mut dirty = self.dirty.lock();
         collect_dirty(self.ram, self.log, &mut dirty.pages)?;
         let copied = copy(&mut dirty.pages);
         dirty.taken_at = Instant::now();
@@ -78,11 +78,7 @@ impl<'a> Backlog<'a> {
     /// Adapts the limit to the rate at which the last sync was sent.
     pub fn note_sent(&self, bytes: u64, took: Duration) {
         let carried = bytes * LEAD.as_micros() as u64 / (took.as_micros() as u64).max(1);
-        self.lock().limit_bytes = carried.clamp(LIMIT_BYTES_MIN, LIMIT_BYTES_MAX);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Dirty> {
-        self.dirty.lock().unwrap_or_else(PoisonError::into_inner)
+        self.dirty.lock().limit_bytes = carried.clamp(LIMIT_BYTES_MIN, LIMIT_BYTES_MAX);
     }
 }
 
@@ -116,10 +112,10 @@ mod tests {
         let (gate, stop) = (Gate::new(), StopSignal::default());
         gate.release(Hold::NotStarted);
         let backlog = Backlog::new(&ram, &log, &gate, PageSet::empty(&ram));
-        let is_braked = || backlog.lock().braked_at.is_some();
+        let is_braked = || backlog.dirty.lock().braked_at.is_some();
         let seen = thread::scope(|scope| {
             scope.spawn(|| backlog.keep_bounded(true, &stop));
-            eventually("the pages are counted", || backlog.lock().pages.count() == 2048);
+            eventually("the pages are counted", || backlog.dirty.lock().pages.count() == 2048);
             let on_a_fast_link = is_braked();
             backlog.note_sent(1 << 20, Duration::from_secs(1));
             eventually("the brake is on", is_braked);
