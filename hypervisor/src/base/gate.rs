@@ -280,9 +280,9 @@ impl Gate {
         self.inside.lock().opening > 0
     }
 
-    /// Whether disk I/O may be submitted now. If `despite` names a hold, that hold does not count.
-    pub fn may_submit(&self, despite: Option<Hold>) -> bool {
-        self.is_open_but(despite) && self.permit.get().is_none_or(|permit| permit())
+    /// Whether disk I/O may be submitted now. If `ignored_hold` names a hold, that hold does not count.
+    pub fn may_submit(&self, ignored_hold: Option<Hold>) -> bool {
+        self.is_open_but(ignored_hold) && self.permit.get().is_none_or(|permit| permit())
     }
 
     /// Whether it is certain that no other runner has written to the disks. This can be true while the guest is paused.
@@ -299,8 +299,8 @@ impl Gate {
             && self.permit.get().is_none_or(|permit| permit())
     }
 
-    fn is_open_but(&self, despite: Option<Hold>) -> bool {
-        let ignored = despite.map_or(0, |hold| hold as u32);
+    fn is_open_but(&self, ignored_hold: Option<Hold>) -> bool {
+        let ignored = ignored_hold.map_or(0, |hold| hold as u32);
         self.holds.load(Ordering::SeqCst) & !ignored == 0
     }
 
@@ -332,11 +332,11 @@ impl Gate {
         }
     }
 
-    /// Enters as a disk worker, if the gate is open. If `despite` names a hold, that hold does not count. It waits during
+    /// Enters as a disk worker, if the gate is open. If `ignored_hold` names a hold, that hold does not count. It waits during
     /// a freeze, except on a vCPU, for which the freeze itself waits. No other thread may call it inside the gate.
-    pub fn try_enter(&self, despite: Option<Hold>) -> Option<Pass<'_>> {
+    pub fn try_enter(&self, ignored_hold: Option<Hold>) -> Option<Pass<'_>> {
         let mut inside = self.wait_while(|_| self.is_freezing() && !IS_INSIDE.get());
-        if !self.is_open_but(despite) {
+        if !self.is_open_but(ignored_hold) {
             return None;
         }
         inside.disks += 1;

@@ -148,13 +148,13 @@ impl Nvram {
         let gate = self.faults.gate();
         // Before the guest's first start, only the VMM's driver calls this, and the driver holds the disk locks. The
         // access is therefore safe, although the `NotStarted` hold still keeps the gate closed.
-        let despite = (!gate.has_opened()).then_some(Hold::NotStarted);
-        while let Some(pass) = gate.try_enter(despite) {
+        let ignored_hold = (!gate.has_opened()).then_some(Hold::NotStarted);
+        while let Some(pass) = gate.try_enter(ignored_hold) {
             let block = (self.find)().ok_or_else(absent)?;
-            let delay = match block.access(access, despite) {
+            let delay = match block.access(access, ignored_hold) {
                 Ok(()) => return Ok(()),
                 Err(Refusal::Wait(delay)) => delay,
-                Err(Refusal::Storage(fault)) if despite.is_some() => {
+                Err(Refusal::Storage(fault)) if ignored_hold.is_some() => {
                     return Err(io::Error::other(fault.why));
                 }
                 Err(Refusal::Storage(fault)) => {
@@ -168,7 +168,7 @@ impl Nvram {
             while gate.is_open() && begun.elapsed() < delay {
                 wait(DELAY_POLL_INTERVAL);
             }
-            if despite.is_some() {
+            if ignored_hold.is_some() {
                 break;
             }
         }

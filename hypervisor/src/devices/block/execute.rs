@@ -95,13 +95,12 @@ impl<'a> Executor<'a> {
                 || self.shared.lanes.vectored_bytes.load(Ordering::Relaxed) < VECTORED_BYTES_MAX)
     }
 
-    /// Starts a request. `has_flush` is false if the driver has not negotiated flushes, and then every change is
-    /// synced.
+    /// Starts a request that has been admitted. `has_flush` is false if the driver has not negotiated flushes, and then
+    /// every change is synced.
     pub fn begin(&mut self, origin: Origin, request: Request, has_flush: bool) -> Job {
-        let (disk, range, mut done) = (&self.shared.disk, request.range(), 0);
-        if request.kind.is_change() {
-            disk.is_to_change(&range);
-        }
+        let disk = &self.shared.disk;
+        let range = request.range();
+        let mut done = 0;
         let step = match request.kind {
             kind if kind.is_change() && disk.is_read_only() => {
                 self.invalid("write to a read-only disk")

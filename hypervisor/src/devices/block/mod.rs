@@ -1,6 +1,6 @@
 //! A disk, its worker thread, and the virtio block device (virtio 1.2, 5.2) that presents the disk to the guest. A disk
 //! on another bus gets its requests from an inbox instead of virtqueues (`inbox.rs`), and processes them in the same
-//! way.
+//! way. `admission.rs` decides when a request may be submitted.
 //!
 //! A worker thread takes requests from its queues, keeps several in flight, and adds each to the used ring on completion.
 //! It leaves the vCPU gate only when none is in flight, so a disk is *drained* once its workers have left. With io_uring each
@@ -10,6 +10,7 @@
 //! queues. The worker leaves when nothing is left to do, the gate closes or the device is reset. [`Block::save`]
 //! accesses the queues only while the worker is outside the gate.
 
+mod admission;
 mod budget;
 mod buffers;
 mod copier;
@@ -35,6 +36,7 @@ mod threads;
 mod vectored;
 mod worker;
 
+pub(crate) use admission::{DELAY_POLL_INTERVAL, RETRY_INTERVAL};
 pub use bellwether_broker::fs::is_zero;
 pub use budget::{Budget, PointError};
 pub use copier::Copier;
@@ -49,7 +51,7 @@ pub use rings::{probe_io_uring, reserve_rings};
 pub use saved::{BlockV2, DiskV1};
 pub use synchronous::{Access, Refusal};
 pub use thin::Locked;
-pub(crate) use worker::{DELAY_POLL_INTERVAL, RETRY_INTERVAL, wait};
+pub(crate) use worker::wait;
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -1,14 +1,14 @@
-//! Synchronous disk access for the VMM's own devices. An access goes through the same steps as a guest request does in
-//! the disk's worker.
+//! Synchronous disk access for the VMM's own devices. It is admitted like a guest's request.
 
 use std::io;
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
 use bellwether_claim::DiskLock;
 
+use super::admission::{Admission, DELAY_POLL_INTERVAL, Effect, RETRY_INTERVAL};
 use super::fault::Fault;
-use super::worker::{DELAY_POLL_INTERVAL, RETRY_INTERVAL};
 use super::{Block, Disk};
 use crate::base::gate::Hold;
 
@@ -28,12 +28,16 @@ pub enum Refusal {
 }
 
 impl Block {
-    /// Executes one access. The caller must be inside the vCPU gate. If `despite` names a hold on the gate, that hold
+    /// Executes one access. The caller must be inside the vCPU gate. If `ignored_hold` names a hold on the gate, that hold
     /// does not block the access.
-    pub fn access(&self, access: &mut Access<'_>, despite: Option<Hold>) -> Result<(), Refusal> {
+    pub fn access(
+        &self,
+        access: &mut Access<'_>,
+        ignored_hold: Option<Hold>,
+    ) -> Result<(), Refusal> {
         // Hold this lock during the access, so that `drain`, which takes it too, waits until the access has ended.
         let _in_flight = self.shared.lanes.active(0);
-        self.access_alone(access, despite)
+        self.access_alone(access, ignored_hold)
     }
 
     /// Tests the storage without changing the disk: reads a range, writes it back if `is_write`, and flushes.
@@ -42,49 +46,37 @@ impl Block {
         offset: u64,
         buffer: &mut [u8],
         is_write: bool,
-        despite: Option<Hold>,
+        ignored_hold: Option<Hold>,
     ) -> Result<(), Refusal> {
         // No other write may come between the read and the write.
         let _in_flight = self.shared.lanes.active(0);
-        self.access_alone(&mut Access::Read(offset, buffer), despite)?;
+        self.access_alone(&mut Access::Read(offset, buffer), ignored_hold)?;
         if is_write {
-            self.access_alone(&mut Access::Write(offset, buffer), despite)?;
+            self.access_alone(&mut Access::Write(offset, buffer), ignored_hold)?;
         }
-        self.access_alone(&mut Access::Flush, despite)
+        self.access_alone(&mut Access::Flush, ignored_hold)
     }
 
-    fn access_alone(&self, access: &mut Access<'_>, despite: Option<Hold>) -> Result<(), Refusal> {
+    fn access_alone(
+        &self,
+        access: &mut Access<'_>,
+        ignored_hold: Option<Hold>,
+    ) -> Result<(), Refusal> {
         let (disk, faults) = (self.disk(), &self.shared.faults);
         let (what, range) = match access {
             Access::Read(at, data) => ("a read", *at..*at + data.len() as u64),
             Access::Write(at, data) => ("a write", *at..*at + data.len() as u64),
             Access::Flush => ("a flush", 0..0),
         };
-        let is_change = matches!(access, Access::Write(..));
-        let may_submit = || faults.gate().may_submit(despite);
-        let is_held = disk.mirror().is_some_and(|mirror| mirror.delays(is_change));
-        if !may_submit() || is_held || !disk.filling().has_or_awaits(&range) {
-            return Err(Refusal::Wait(DELAY_POLL_INTERVAL));
-        }
-        if is_change {
-            let preserve = || {
-                disk.thin().preserve_all(
-                    &self.shared.locked(despite),
-                    &[disk.codec().to_file(&range)],
-                    &|_| Ok(()),
-                )
-            };
-            if !disk.track(&range) || preserve().is_err() {
-                return Err(Refusal::Wait(RETRY_INTERVAL));
-            }
-            disk.is_to_change(&range);
-        }
-        // Check the gate again, because recording the change and preserving the old content may have taken a long time.
-        if !may_submit() {
-            return Err(Refusal::Wait(DELAY_POLL_INTERVAL));
-        }
+        let effect = match access {
+            Access::Write(..) => Effect::Change,
+            Access::Read(..) | Access::Flush => Effect::Unchanged,
+        };
+        self.await_admission(effect, &range, ignored_hold)?;
         let outcome = execute(disk, access);
-        if let Some(mirror) = disk.mirror().filter(|_| is_change) {
+        if effect == Effect::Change
+            && let Some(mirror) = disk.mirror()
+        {
             mirror.mark(&range);
         }
         outcome.map_err(|error| {
@@ -94,6 +86,32 @@ impl Block {
             }
             Refusal::Storage(Fault { why, may_repeat: !disk.has_lost() })
         })
+    }
+
+    /// Returns when the access may be executed at once.
+    fn await_admission(
+        &self,
+        effect: Effect,
+        range: &Range<u64>,
+        ignored_hold: Option<Hold>,
+    ) -> Result<(), Refusal> {
+        let shared = &self.shared;
+        let check_gate =
+            || shared.check_gate(ignored_hold).ok_or(Refusal::Wait(DELAY_POLL_INTERVAL));
+        loop {
+            match shared.admit(check_gate()?, effect, range) {
+                Admission::Granted => break,
+                Admission::Wait(delay) => return Err(Refusal::Wait(delay)),
+                Admission::Preserve(in_file) => {
+                    let locked = shared.locked(ignored_hold);
+                    if self.disk().thin().preserve(&locked, &[in_file]).is_err() {
+                        return Err(Refusal::Wait(RETRY_INTERVAL));
+                    }
+                }
+            }
+        }
+        check_gate()?;
+        Ok(())
     }
 }
 

@@ -20,13 +20,13 @@ pub struct Locked<'a> {
     disk: &'a Disk,
     gate: Option<&'a Gate>,
     /// A hold that the caller may write under, such as before the guest's start.
-    despite: Option<Hold>,
+    ignored_hold: Option<Hold>,
 }
 
 impl<'a> Locked<'a> {
     /// For a caller that has checked the locks itself, while no guest runs.
     pub fn confirmed(disk: &'a Disk) -> Self {
-        Self { disk, gate: None, despite: None }
+        Self { disk, gate: None, ignored_hold: None }
     }
 }
 
@@ -36,7 +36,7 @@ impl LockedDisk for Locked<'_> {
     }
 
     fn is_owned(&self) -> bool {
-        self.gate.is_none_or(|it| it.owns_disks() || it.may_submit(self.despite))
+        self.gate.is_none_or(|it| it.owns_disks() || it.may_submit(self.ignored_hold))
     }
 
     fn modified(&self) -> io::Result<(i64, u32)> {
@@ -62,8 +62,8 @@ impl Shared {
         }
     }
 
-    pub(super) fn locked(&self, despite: Option<Hold>) -> Locked<'_> {
-        Locked { disk: &self.disk, gate: Some(self.faults.gate()), despite }
+    pub(super) fn locked(&self, ignored_hold: Option<Hold>) -> Locked<'_> {
+        Locked { disk: &self.disk, gate: Some(self.faults.gate()), ignored_hold }
     }
 }
 

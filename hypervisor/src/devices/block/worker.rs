@@ -12,6 +12,7 @@
 //! and later restarted from the beginning, ahead of those still in the queue.
 
 use std::io::ErrorKind;
+use std::ops::Range;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -21,11 +22,12 @@ use rustix::time::Timespec;
 use virtio_queue::{DescriptorChain, QueueOwnedT, QueueT};
 use vm_memory::Bytes;
 
+use super::admission::{Admission, Effect, RETRY_INTERVAL};
 use super::execute::{Executor, Job, Next, STATUS_IO_ERROR, STATUS_OK};
 use super::fault::Fault;
 use super::lanes::Turn;
 use super::polling::Polling;
-use super::request::{Parsed, Request, RequestKind, parse};
+use super::request::{Parsed, Request, parse};
 use super::submit::{DirectIo, Done, IoBackend, Submission, is_refused_transfer, stop_direct_io};
 use super::{Active, Origin, QUEUES_MAX, Shared, Source};
 use crate::GuestMemory;
@@ -33,12 +35,6 @@ use crate::base::barrier::Barrier;
 use crate::base::clock;
 use crate::base::gate::Hold;
 use crate::devices::virtio::suppression::{Suppressed, has_available, wants_interrupt};
-
-/// The interval between retries of a request that failed with a storage error.
-pub(crate) const RETRY_INTERVAL: Duration = Duration::from_secs(2);
-
-/// The polling interval for a request that waits for a disk restore or move.
-pub(crate) const DELAY_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The most operations in one submission. The storage works on them while the worker prepares the next ones.
 const BATCH: usize = 16;
@@ -56,8 +52,8 @@ enum Pass {
     Throttled(Duration),
 }
 
-pub(super) fn run(shared: &Shared, lane: usize, way: IoBackend) {
-    let mut worker = Worker::new(shared, lane, way);
+pub(super) fn run(shared: &Shared, lane: usize, backend: IoBackend) {
+    let mut worker = Worker::new(shared, lane, backend);
     // Check `is_over` on every iteration. Dropping the device rings the doorbell one last time, but the worker may
     // consume that notification while it serves requests.
     while !shared.is_over.load(Ordering::SeqCst) {
@@ -73,7 +69,7 @@ pub(super) fn run(shared: &Shared, lane: usize, way: IoBackend) {
         // While the worker waits for the gate or a rate limit, the remaining requests stay queued.
         loop {
             match worker.serve() {
-                Pass::Idle if worker.despite.is_none() => break,
+                Pass::Idle if worker.ignored_hold.is_none() => break,
                 Pass::Idle | Pass::FaultCleared => worker.clear_fault(),
                 Pass::Closed => worker.wait_for_the_gate(),
                 Pass::Throttled(rest) => wait(rest),
@@ -99,9 +95,10 @@ impl Active {
         for _ in 0..self.queues.len() {
             let queue = self.turn;
             self.turn = (queue + 1) % self.queues.len();
-            let Some(ring) = self.queues[queue].as_mut().filter(|_| !skipped[queue]) else {
+            if skipped[queue] {
                 continue;
-            };
+            }
+            let Some(ring) = &mut self.queues[queue] else { continue };
             if let Some(chain) = ring.iter(memory)?.next() {
                 return Ok(Some((queue, chain)));
             }
@@ -114,13 +111,20 @@ impl Active {
     }
 }
 
+/// A change whose old blocks the thin checkpoints still need.
+struct Unpreserved {
+    origin: Origin,
+    request: Request,
+    in_file: Range<u64>,
+}
+
 struct Worker<'a> {
     shared: &'a Shared,
     lane: usize,
     /// If set, no more requests are taken, and the worker rests for this long once it has left the gate.
     pause: Option<Duration>,
     executor: Executor<'a>,
-    way: IoBackend,
+    backend: IoBackend,
     direct_io: DirectIo,
     /// Number of requests taken but not yet completed.
     under_way: usize,
@@ -134,9 +138,8 @@ struct Worker<'a> {
     /// The requests that another lane's sync has covered.
     covered: Option<Done>,
     /// Whether a request has begun since the last wait for the rate limits.
-    has_paid: bool,
-    /// Changes whose old blocks the thin checkpoints still need.
-    unpreserved: Vec<(Origin, Request)>,
+    has_used_budget: bool,
+    unpreserved: Vec<Unpreserved>,
     /// Set if a request has failed with a storage error during the current call of `serve`.
     is_refused: bool,
     /// The queues whose next request the barrier has held back during the current call of `take`.
@@ -144,7 +147,7 @@ struct Worker<'a> {
     /// For each queue, how many completed requests the driver has not been notified of.
     answered: [usize; QUEUES_MAX],
     /// The gate hold to ignore while failed requests are being retried.
-    despite: Option<Hold>,
+    ignored_hold: Option<Hold>,
     suppressed: Suppressed,
     /// Polling state for waits with requests in flight.
     storage_polling: Polling,
@@ -153,13 +156,13 @@ struct Worker<'a> {
 }
 
 impl<'a> Worker<'a> {
-    fn new(shared: &'a Shared, lane: usize, way: IoBackend) -> Self {
+    fn new(shared: &'a Shared, lane: usize, backend: IoBackend) -> Self {
         Self {
             shared,
             lane,
             pause: None,
             executor: Executor::new(shared),
-            way,
+            backend,
             direct_io: DirectIo::of(shared.disk.file()),
             under_way: 0,
             ready: Vec::new(),
@@ -167,12 +170,12 @@ impl<'a> Worker<'a> {
             wanted_sync: 0,
             is_syncing: false,
             covered: None,
-            has_paid: false,
+            has_used_budget: false,
             unpreserved: Vec::new(),
             is_refused: false,
             held_back: [false; QUEUES_MAX],
             answered: [0; QUEUES_MAX],
-            despite: None,
+            ignored_hold: None,
             suppressed: Suppressed::default(),
             storage_polling: Polling::default(),
             driver_polling: Polling::default(),
@@ -182,17 +185,17 @@ impl<'a> Worker<'a> {
     /// Waits until the vCPU gate opens, or until it is time to retry the failed request that closed the gate.
     fn wait_for_the_gate(&mut self) {
         let (faults, disk) = (&self.shared.faults, self.shared.disk.index());
-        self.despite = None;
+        self.ignored_hold = None;
         if !faults.may_repeat_in((disk, self.lane)) {
             faults.gate().wait_open();
         } else if !faults.gate().wait_open_within(RETRY_INTERVAL) {
-            self.despite = Some(Hold::DiskError);
+            self.ignored_hold = Some(Hold::DiskError);
         }
     }
 
     /// Clears this disk's fault, so that it no longer pauses the guest.
     fn clear_fault(&mut self) {
-        self.despite = None;
+        self.ignored_hold = None;
         self.shared.faults.clear_in((self.shared.disk.index(), self.lane));
     }
 
@@ -213,13 +216,14 @@ impl<'a> Worker<'a> {
     fn serve_in_gate(&mut self) -> Pass {
         // The worker leaves the gate when `_pass` is dropped, which happens last. A thread that waits for this worker
         // to leave therefore finds the used ring complete and the interrupt sent.
-        let Some(_pass) = self.shared.faults.gate().try_enter(self.despite) else {
+        let Some(_pass) = self.shared.faults.gate().try_enter(self.ignored_hold) else {
             return Pass::Closed;
         };
         let mut active = self.shared.lanes.active(self.lane);
-        let Some(active) = active.as_mut().filter(|_| !self.shared.is_broken()) else {
+        let Some(active) = active.as_mut() else { return Pass::Idle };
+        if self.shared.is_broken() {
             return Pass::Idle;
-        };
+        }
         (self.is_refused, self.pause) = (false, None);
         let mut completed = 0;
         let mut done = Vec::new();
@@ -228,7 +232,7 @@ impl<'a> Worker<'a> {
             let end = self.take(active);
             is_busy |= self.under_way > 0;
             self.submit(active);
-            self.way.take_done(&mut done);
+            self.backend.take_done(&mut done);
             done.extend(self.covered.take());
             if !done.is_empty() {
                 completed += done.len();
@@ -255,7 +259,8 @@ impl<'a> Worker<'a> {
                 return end.unwrap_or(rest);
             }
             let awaits_turn = !self.is_syncing && !self.unsynced.is_empty();
-            self.way.wait((takes || awaits_turn).then(|| self.shared.lanes.doorbell(self.lane)));
+            self.backend
+                .wait((takes || awaits_turn).then(|| self.shared.lanes.doorbell(self.lane)));
         }
     }
 
@@ -268,10 +273,10 @@ impl<'a> Worker<'a> {
             0 if !takes => return false,
             0 => &mut self.driver_polling,
             // Spinning would only take CPU time from the pool.
-            _ if matches!(self.way, IoBackend::Threads(_)) => return false,
+            _ if matches!(self.backend, IoBackend::Threads(_)) => return false,
             _ => &mut self.storage_polling,
         };
-        polling.spin(|| self.way.has_done() || takes && active.has_available(memory))
+        polling.spin(|| self.backend.has_done() || takes && active.has_available(memory))
     }
 
     /// Re-enables queue notifications. Returns whether a request arrived while they were suppressed.
@@ -283,8 +288,8 @@ impl<'a> Worker<'a> {
     fn notify(&mut self, active: &Active) {
         let answered = std::mem::take(&mut self.answered);
         for (index, queue) in active.queues.iter().enumerate() {
-            let Some(queue) = queue.as_ref().filter(|_| answered[index] > 0) else { continue };
-            if wants_interrupt(queue, &self.shared.memory, answered[index]) {
+            let Some(queue) = queue else { continue };
+            if answered[index] > 0 && wants_interrupt(queue, &self.shared.memory, answered[index]) {
                 self.shared.link().inspect(|link| link.notify_queue(index));
             }
         }
@@ -300,10 +305,10 @@ impl<'a> Worker<'a> {
             }
             // Preserve for all waiting changes at once, so that they share the flushes.
             let disk = &self.shared.disk;
-            let ranges = Vec::from_iter(
-                self.unpreserved.iter().map(|it| disk.codec().to_file(&it.1.range())),
-            );
-            self.unpreserved.drain(..).rev().for_each(|it| active.again.push_front(it));
+            let ranges = Vec::from_iter(self.unpreserved.iter().map(|it| it.in_file.clone()));
+            for change in self.unpreserved.drain(..).rev() {
+                active.again.push_front((change.origin, change.request));
+            }
             self.submit(active);
             if self.is_refused || !self.may_submit() {
                 return Some(Pass::Closed);
@@ -328,9 +333,12 @@ impl<'a> Worker<'a> {
         }
         self.held_back = [false; QUEUES_MAX];
         while self.has_room() {
-            if self.is_refused || !self.may_submit() {
+            if self.is_refused {
                 return Some(Pass::Closed);
             }
+            let Some(gate) = self.shared.check_gate(self.ignored_hold) else {
+                return Some(Pass::Closed);
+            };
             if self.shared.is_broken() || self.shared.is_resetting.load(Ordering::SeqCst) {
                 return Some(Pass::Idle);
             }
@@ -340,46 +348,33 @@ impl<'a> Worker<'a> {
             let rest = self.shared.limits.lock().wait(clock::boottime_ns());
             if !rest.is_zero() {
                 // The lanes that got nothing of the last budget wake first.
-                let gives_way = std::mem::take(&mut self.has_paid) && self.shared.lanes.count() > 1;
+                let gives_way =
+                    std::mem::take(&mut self.has_used_budget) && self.shared.lanes.count() > 1;
                 return Some(Pass::Throttled(rest + TURN_PAUSE * u32::from(gives_way)));
             }
             let next = active.again.pop_front();
-            if next.is_none() && self.despite.is_some() {
+            if next.is_none() && self.ignored_hold.is_some() {
                 return Some(Pass::FaultCleared);
             }
             let Some((origin, request)) = next.or_else(|| self.pop(active)) else {
                 return self.held_back.contains(&true).then_some(Pass::Idle);
             };
-            if let Some(delay) = self.delay_of(&request) {
-                active.again.push_front((origin, request));
-                return Some(Pass::Throttled(delay));
+            let effect = Effect::of(request.kind, &self.shared.disk);
+            match self.shared.admit(gate, effect, &request.range()) {
+                Admission::Granted => self.begin(active, origin, request),
+                Admission::Wait(delay) => {
+                    active.again.push_front((origin, request));
+                    return Some(Pass::Throttled(delay));
+                }
+                Admission::Preserve(in_file) => {
+                    self.unpreserved.push(Unpreserved { origin, request, in_file });
+                }
             }
-            let disk = &self.shared.disk;
-            let is_ignored = matches!(request.kind, RequestKind::Discard { .. }) && !disk.unmaps();
-            if request.kind.is_change()
-                && !is_ignored
-                && !disk.thin().allows(&disk.codec().to_file(&request.range()))
-            {
-                self.unpreserved.push((origin, request));
-                continue;
-            }
-            self.begin(active, origin, request);
             if self.ready.len() >= BATCH {
                 self.submit(active);
             }
         }
         None
-    }
-
-    /// How long a request must wait before it may run, if at all. It waits while the disk is being moved, while its
-    /// blocks have not been restored yet, or while changed-block tracking cannot record it.
-    fn delay_of(&self, request: &Request) -> Option<Duration> {
-        let (disk, range) = (&self.shared.disk, request.range());
-        let is_held = disk.mirror().is_some_and(|it| it.delays(request.kind.is_change()));
-        if is_held || !disk.filling().has_or_awaits(&range) {
-            return Some(DELAY_POLL_INTERVAL);
-        }
-        (request.kind.is_change() && !disk.track(&range)).then_some(RETRY_INTERVAL)
     }
 
     /// Whether another request can be taken. Failed requests are retried one at a time.
@@ -388,8 +383,8 @@ impl<'a> Worker<'a> {
             // A cached write with O_DSYNC ends in a sync. The kernel reports a lost write to only one of two concurrent
             // syncs, so that write could be acknowledged.
             DirectIo::Off if self.shared.disk.writes_through() => 1,
-            _ if self.despite.is_some() => 1,
-            _ => self.way.requests_max(),
+            _ if self.ignored_hold.is_some() => 1,
+            _ => self.backend.requests_max(),
         };
         self.under_way + self.unpreserved.len() < most && self.executor.has_room()
     }
@@ -399,7 +394,7 @@ impl<'a> Worker<'a> {
     }
 
     fn may_submit(&self) -> bool {
-        self.shared.faults.gate().may_submit(self.despite)
+        self.shared.check_gate(self.ignored_hold).is_some()
     }
 
     /// The next request that the driver has made available.
@@ -438,7 +433,7 @@ impl<'a> Worker<'a> {
 
     fn begin(&mut self, active: &mut Active, origin: Origin, request: Request) {
         self.under_way += 1;
-        self.has_paid = true;
+        self.has_used_budget = true;
         self.shared.limits.lock().pay(clock::boottime_ns(), &request);
         // A standby's guest knows which writes have completed, so none may exist only in this host's cache.
         let may_cache = self.direct_io == DirectIo::On || self.barrier().is_open();
@@ -477,7 +472,7 @@ impl<'a> Worker<'a> {
             return;
         }
         if self.may_submit() {
-            return self.way.submit(&self.shared.disk, self.ready.drain(..));
+            return self.backend.submit(&self.shared.disk, self.ready.drain(..));
         }
         for submission in std::mem::take(&mut self.ready) {
             match submission {
@@ -548,7 +543,7 @@ impl<'a> Worker<'a> {
     fn put_aside(&mut self, active: &mut Active, job: Job) {
         self.under_way -= 1;
         let request = (job.origin, job.request);
-        match self.despite {
+        match self.ignored_hold {
             Some(_) => active.again.push_front(request),
             None => active.again.push_back(request),
         }
