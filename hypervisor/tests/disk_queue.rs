@@ -618,7 +618,9 @@ fn a_restored_disk_keeps_the_queue_count_that_its_driver_saw() {
     let (old, new) = (transport(1, 1), transport(4, 2));
     assert_eq!((queues_of(&old), queues_of(&new)), ([1, 1], [4, 4]));
     let state = old.save();
-    assert!(new.restore(&state).unwrap_err().contains("1 queues, but the device has 4"));
+    assert!(
+        new.restore(&state).unwrap_err().to_string().contains("1 queues, but the device has 4")
+    );
     old.unmap().unwrap();
     new.make_way(&state).unwrap();
     new.restore(&state).unwrap();

@@ -189,7 +189,7 @@ fn any_state_that_a_driver_can_cause_can_be_migrated() {
         accesses.iter().for_each(|access| device.apply(access));
         let (saved, there) = (device.transport.save(), Device::new());
         there.transport.make_way(&saved).unwrap();
-        prop_assert_eq!(there.transport.restore(&saved), Ok(()));
+        prop_assert_eq!(there.transport.restore(&saved).map_err(|error| error.to_string()), Ok(()));
         prop_assert_eq!(there.transport.save(), saved);
         device.put(STATUS, 0, 1);
         Ok(())

@@ -124,7 +124,8 @@ struct Side {
 impl Side {
     fn start(
         host: &Host,
-        (name, network): (&'static str, Network),
+        name: &'static str,
+        network: Network,
         disk: &Path,
         has_checkpoint: bool,
     ) -> Result<Self> {
@@ -178,7 +179,7 @@ pub fn measure(host: &Host, workloads: &[&Workload], args: &Args) -> Result<Vec<
     }
     let mib = if workloads.iter().any(|it| it.uses_disk()) { args.size } else { 1 };
     write_disk(&disk, mib).with_context(|| format!("write {}", disk.display()))?;
-    let start = |name| Side::start(host, (name, Network::create(name)?), &disk, false);
+    let start = |name| Side::start(host, name, Network::create(name)?, &disk, false);
     let mut sides = SIDES.into_iter().map(start).collect::<Result<Vec<_>>>()?;
     let mut rows = Vec::new();
     for workload in workloads {
@@ -189,7 +190,7 @@ pub fn measure(host: &Host, workloads: &[&Workload], args: &Args) -> Result<Vec<
                 if args.checkpoint {
                     let Side { name, network, vm } = sides.remove(index);
                     drop(vm);
-                    sides.insert(index, Side::start(host, (name, network), &disk, true)?);
+                    sides.insert(index, Side::start(host, name, network, &disk, true)?);
                 }
                 let side = &mut sides[index];
                 let turn = (side.turn(workload.job, args.turn_ms)).with_context(|| {

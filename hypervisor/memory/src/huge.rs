@@ -110,17 +110,12 @@ impl HugePages {
     /// because the kernel would have to copy anything written earlier into the huge page.
     pub(crate) fn ensure_for(&self, ram: &GuestRam, first: ChunkPlace, entries: &[ChunkEntry]) {
         let pages = entries.iter().map(ChunkEntry::page_count).sum();
-        self.ensure(ram, (first.region, first.offset), pages);
+        self.ensure(ram, first.region, first.offset, pages);
     }
 
     /// Like `ensure_for`, but the piece is the MiB at `offset` in `region`. `pages` is the number of non-zero pages in
     /// that MiB. Returns whether it is in a huge page.
-    pub(crate) fn ensure(
-        &self,
-        ram: &GuestRam,
-        (region, offset): (usize, u64),
-        pages: u64,
-    ) -> bool {
+    pub(crate) fn ensure(&self, ram: &GuestRam, region: usize, offset: u64, pages: u64) -> bool {
         let offset = offset / HUGE_PAGE * HUGE_PAGE;
         let number = (ram.mapped()[region].file_offset + offset) / HUGE_PAGE;
         let Some(asked) = self.asked.get(number as usize) else { return false };

@@ -214,9 +214,9 @@ impl LazyRestore {
             return Err(RestoreError::NotFresh { path: path() });
         }
         ram.forbid_huge_pages().map_err(of_ram)?;
-        let way = choose_sink(&ram, std::mem::take(&mut options.userfaultfd));
+        let (sink, mode) = choose_sink(&ram, std::mem::take(&mut options.userfaultfd));
         let wanted = Wanted::all_of(&file);
-        Self::begin(ram, file, way, options, wanted)
+        Self::begin(ram, file, sink, mode, options, wanted)
     }
 
     /// Like [`Self::start`], for memory that was prefetched from the same file. If few pages are still missing, they
@@ -248,16 +248,17 @@ impl LazyRestore {
                         all_us,
                         "prefetch verified; loading the rest on demand"
                     );
-                    let way = (Sink::Behind(userfaultfd), RestoreMode::OnDemand);
-                    return Self::begin(ram, file, way, options, compared.wanted());
+                    let sink = Sink::Behind(userfaultfd);
+                    let mode = RestoreMode::OnDemand;
+                    return Self::begin(ram, file, sink, mode, options, compared.wanted());
                 }
                 Err(source) => source,
             };
             if missing_bytes > options.at_once_instead_bytes_max
                 && compared.take_out_missing(&ram, &file).map_err(of_ram)?
             {
-                let way = choose_sink(&ram, source);
-                return Self::begin(ram, file, way, options, compared.wanted());
+                let (sink, mode) = choose_sink(&ram, source);
+                return Self::begin(ram, file, sink, mode, options, compared.wanted());
             }
         }
         compared.load_missing(&ram, &file)?;
@@ -269,13 +270,14 @@ impl LazyRestore {
         );
         let mut nothing = compared.wanted();
         nothing.chunks.clear();
-        Self::begin(ram, file, (Sink::Mapping, RestoreMode::Ahead), options, nothing)
+        Self::begin(ram, file, Sink::Mapping, RestoreMode::Ahead, options, nothing)
     }
 
     fn begin(
         ram: Arc<GuestRam>,
         file: StateFile,
-        (sink, mode): (Sink, RestoreMode),
+        sink: Sink,
+        mode: RestoreMode,
         options: LazyOptions,
         wanted: Wanted,
     ) -> Result<Self, RestoreError> {

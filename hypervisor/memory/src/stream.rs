@@ -35,6 +35,13 @@ const PART_PAGES: usize = 512;
 
 type Words = [u64; WORDS];
 
+/// The pages to send of the batch that starts at `offset` in `region`.
+struct Batch {
+    region: usize,
+    offset: u64,
+    pages: Words,
+}
+
 /// The destination for batches of guest pages, such as a network connection.
 pub trait BatchSink {
     fn send_batch(&mut self, head: &[u8], pages: &[u8]) -> io::Result<()>;
@@ -121,7 +128,7 @@ impl<S: BatchSink + Send> BatchSender<S> {
                 };
                 let mut pages = all_pages(length);
                 pages.iter_mut().zip(in_use).for_each(|(word, in_use)| *word &= in_use);
-                this.send(copier, (*region, offset), pages, true, tally)?;
+                this.send(copier, Batch { region: *region, offset, pages }, true, tally)?;
             }
             Ok(())
         });
@@ -146,9 +153,10 @@ impl<S: BatchSink + Send> BatchSender<S> {
                 let offset = (number / WORDS) as u64 * BATCH_BYTES;
                 batches.entry((region, offset)).or_default()[number % WORDS] = word;
             }
-            batches
-                .into_iter()
-                .try_for_each(|(place, pages)| this.send(copier, place, pages, false, tally))
+            for ((region, offset), pages) in batches {
+                this.send(copier, Batch { region, offset, pages }, false, tally)?;
+            }
+            Ok(())
         })?;
         *set = PageSet::of(copier.ram, &parts[done..].concat());
         Ok(stats)
@@ -185,11 +193,11 @@ impl<S: BatchSink + Send> BatchSender<S> {
     fn send(
         &mut self,
         copier: &Copier<'_>,
-        (region, offset): (usize, u64),
-        pages: Words,
+        batch: Batch,
         is_first: bool,
         tally: &Tally,
     ) -> Result<(), PreCopyError> {
+        let Batch { region, offset, pages } = batch;
         tally.count(1, 0);
         let buffer = self.buffer.as_mut_slice();
         let (mut head, mut kept) = (Head { region, offset, ..Head::default() }, 0);
@@ -269,7 +277,7 @@ impl BatchReceiver {
         from.read_exact(&mut bytes)?;
         let Head { region, offset, data, zero } =
             Head::decode(&bytes, &self.ram).ok_or(BatchError::Outside)?;
-        let is_huge = self.huge.ensure(&self.ram, (region, offset), count(data) as u64);
+        let is_huge = self.huge.ensure(&self.ram, region, offset, count(data) as u64);
         for (start, length) in runs(data) {
             let mut done = 0;
             while done < length {

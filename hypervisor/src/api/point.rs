@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::devices::guest_agent::AgentError;
 use crate::devices::guest_agent::Frozen;
 use bellwether_proto::v1::point_reply::Kind as Reply;
 use bellwether_proto::v1::point_request::Kind as Step;
@@ -37,7 +38,22 @@ const BLOCK_BYTES_MAX: u64 = 4 << 20;
 type Call = super::capture::Call<PointRequest, PointReply>;
 
 /// The result of freezing the guest's file systems: the frozen guest, or the reason why it is not frozen.
-type Freeze<'a> = Result<Frozen<'a>, String>;
+type Freeze<'a> = Result<Frozen<'a>, NotFrozen>;
+
+/// Why a point is only crash-consistent.
+#[derive(Debug, thiserror::Error)]
+enum NotFrozen {
+    #[error("no freeze was requested")]
+    NotRequested,
+    #[error("the guest is paused")]
+    Paused,
+    #[error(transparent)]
+    Agent(AgentError),
+    #[error("the guest was thawed because the backup was late")]
+    Late,
+    #[error("the freeze did not last: {0}")]
+    Interrupted(AgentError),
+}
 
 impl From<PointError> for Status {
     fn from(error: PointError) -> Self {
@@ -86,19 +102,19 @@ async fn freeze_until_cut<'a>(
     machine: &'a Machine,
     call: &mut Call,
 ) -> Result<(Freeze<'a>, CutPoint), Status> {
-    let mut freeze = Err("no freeze was requested".to_owned());
+    let mut freeze = Err(NotFrozen::NotRequested);
     let mut request = call.receive().await?;
     if let Some(Step::Freeze(_)) = request.kind {
         freeze = if machine.gate.is_open() {
-            machine.guest.freeze().await.map_err(|error| error.to_string())
+            machine.guest.freeze().await.map_err(NotFrozen::Agent)
         } else {
-            Err("the guest is paused".into())
+            Err(NotFrozen::Paused)
         };
         call.send(reply(Reply::Frozen(consistency(&freeze)))).await?;
         request = match timeout(FROZEN_MAX, call.receive()).await {
             Ok(request) => request?,
             Err(_) => {
-                freeze = freeze.and(Err("the guest was thawed because the backup was late".into()));
+                freeze = freeze.and(Err(NotFrozen::Late));
                 call.receive().await?
             }
         };
@@ -122,17 +138,17 @@ async fn thaw(freeze: Freeze<'_>) -> Consistency {
     let Ok(frozen) = freeze else { return achieved };
     match frozen.thaw().await {
         Ok(()) => achieved,
-        Err(error) => consistency(&Err(format!("the freeze did not last: {error}"))),
+        Err(error) => consistency(&Err(NotFrozen::Interrupted(error))),
     }
 }
 
 fn consistency(freeze: &Freeze<'_>) -> Consistency {
     let (level, note) = match freeze {
-        Ok(frozen) if frozen.has_hooks => ("application", ""),
-        Ok(_) => ("file-system", ""),
-        Err(why) => ("crash", why.as_str()),
+        Ok(frozen) if frozen.has_hooks => ("application", String::new()),
+        Ok(_) => ("file-system", String::new()),
+        Err(why) => ("crash", why.to_string()),
     };
-    Consistency { level: level.into(), note: note.into() }
+    Consistency { level: level.into(), note }
 }
 
 /// Serves the point to its reader, until the point fails or the call's stream ends.

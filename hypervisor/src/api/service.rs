@@ -281,7 +281,7 @@ impl Vmm for Service {
         let (from, to) = (PathBuf::from(from), PathBuf::from(to));
         let call = self.handle.call(move |driver| {
             let progress = match verb {
-                MirrorVerb::Copy => driver.copy_disk((&from, &to), bytes_per_s),
+                MirrorVerb::Copy => driver.copy_disk(&from, &to, bytes_per_s),
                 MirrorVerb::Switch => driver.switch_disk(&to).map(|()| MoveProgress::default()),
                 MirrorVerb::Abort => driver.abort_move(&to).map(|()| MoveProgress::default()),
             };

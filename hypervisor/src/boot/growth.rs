@@ -19,7 +19,10 @@ use super::platform::Platform;
 use crate::base::layout::{GROWTH_EVENT, GROWTH_PORT};
 
 /// A vCPU or a memory slot: its name, and the value of its register just before it is added.
-type Slot = (String, u32);
+struct Slot {
+    path: String,
+    before: u32,
+}
 
 pub(super) fn code(platform: &Platform) -> Code {
     let Platform { vcpus, room, .. } = *platform;
@@ -33,12 +36,13 @@ pub(super) fn code(platform: &Platform) -> Code {
     for id in vcpus..vcpus + room.vcpus {
         let entry = Code::of(&name("_MAT", &BufferData::new(local_apic(id, true).into())));
         objects.push(processor(id, &Code::from_iter([status("CPUS", id.into()), entry])));
-        cpus.push((format!("C{id:03X}"), id.into()));
+        cpus.push(Slot { path: format!("C{id:03X}"), before: id.into() });
     }
     let present: u64 = platform.ram.iter().map(|(_, bytes)| bytes).sum();
     for index in 0..room.bytes / room.step_bytes {
         let offset = index * room.step_bytes;
-        let slot = (format!("M{index:03X}"), ((present + offset) >> 20) as u32);
+        let slot =
+            Slot { path: format!("M{index:03X}"), before: ((present + offset) >> 20) as u32 };
         objects.push(module(&slot, room_start(platform) + offset, room.step_bytes));
         modules.push(slot);
     }
@@ -76,7 +80,8 @@ fn status(register: &str, before: u32) -> Code {
     Code::of(&Method::new("_STA".into(), 0, false, vec![&present, &Return::new(&ZERO)]))
 }
 
-fn module((path, before): &Slot, start: u64, bytes: u64) -> Code {
+fn module(slot: &Slot, start: u64, bytes: u64) -> Code {
+    let Slot { path, before } = slot;
     let range = AddressSpace::new_memory(
         AddressSpaceCacheable::Cacheable,
         true,
@@ -94,7 +99,7 @@ fn module((path, before): &Slot, start: u64, bytes: u64) -> Code {
 /// Sends a device check to each slot that `register` includes, and `announced` does not.
 fn notify(register: &str, announced: &str, slots: &[Slot]) -> Code {
     let announced = Path::new(announced);
-    let check = |(path, before): &Slot| {
+    let check = |Slot { path, before }: &Slot| {
         let send = Code::of(&Notify::new(&Path::new(path), &ONE));
         let if_new = Code::of(&If::new(&GreaterEqual::new(before, &announced), vec![&send]));
         Code::of(&If::new(&LessThan::new(before, &Local(0)), vec![&if_new]))

@@ -4,6 +4,7 @@ use parking_lot::{Mutex, MutexGuard};
 
 use super::line::Line;
 use super::pci::ConfigSpace;
+use crate::devices::StateError;
 
 /// A PCI function with an interrupt pin. Its configuration space has its own lock, so that the bus can decode an
 /// address while the device is busy.
@@ -43,7 +44,7 @@ impl IntxFunction {
     }
 
     /// Restores the configuration space, and drives the pin to the level that the saved interrupt controllers expect.
-    pub fn restore(&self, saved: &[u8]) -> Result<(), String> {
+    pub fn restore(&self, saved: &[u8]) -> Result<(), StateError> {
         let mut config = self.config();
         config.restore(saved)?;
         self.drive_pin(&config);

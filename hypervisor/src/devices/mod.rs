@@ -30,6 +30,7 @@ pub mod rng;
 pub mod rtc;
 pub mod saved;
 pub mod serial;
+mod state_error;
 pub mod ticker;
 pub mod tpm;
 pub mod usb;
@@ -46,6 +47,8 @@ use std::sync::Arc;
 use crate::kvm::{GuestBus, GuestEnd};
 use generation::GenerationId;
 use pci::PciBus;
+
+pub use state_error::StateError;
 
 /// A device behind I/O ports.
 pub trait PortDevice: Send + Sync {

@@ -3,6 +3,8 @@
 use bellwether_statefile::Section;
 use serde::{Serialize, de::DeserializeOwned};
 
+use super::StateError;
+
 /// A type that holds a device's saved state. Once released, a pair of kind and version never changes its meaning.
 pub trait SavedForm: Serialize + DeserializeOwned {
     const KIND: &'static str;
@@ -23,7 +25,7 @@ pub trait SavedDevice {
     fn save(&self) -> Self::Form;
 
     /// Restores the state, or explains why it does not fit this device.
-    fn restore(&self, state: &Self::Form) -> Result<(), String>;
+    fn restore(&self, state: &Self::Form) -> Result<(), StateError>;
 }
 
 /// Why a device's state cannot be saved to, or restored from, its section of a state file.
@@ -36,11 +38,11 @@ pub enum SavedError {
     #[error("section {kind} cannot be encoded: {source}")]
     Encode { kind: String, source: postcard::Error },
     #[error("section {kind}: {why}")]
-    Mismatch { kind: String, why: String },
+    Mismatch { kind: String, why: StateError },
 }
 
 /// Builds the error for saved state that does not fit the device. Only for devices that a VM has just one of.
-pub fn mismatch<T: SavedForm>(why: String) -> SavedError {
+pub fn mismatch<T: SavedForm>(why: StateError) -> SavedError {
     SavedError::Mismatch { kind: T::KIND.into(), why }
 }
 
@@ -73,7 +75,7 @@ pub fn decode<T: SavedForm>(section: &Section) -> Result<T, SavedError> {
     let taken = taken.ok_or_else(|| SavedError::Version { kind: kind(), found, known })?;
     let (state, rest) = taken.map_err(|source| SavedError::Decode { kind: kind(), source })?;
     if !rest.is_empty() {
-        let why = format!("{} unexpected trailing bytes", rest.len());
+        let why = StateError::TrailingBytes { bytes: rest.len() };
         return Err(SavedError::Mismatch { kind: kind(), why });
     }
     Ok(state)

@@ -183,7 +183,7 @@ impl Driver {
         self.abort_pre_copy();
         self.end_copies("a disk file was replaced");
         let locks = self.locks.as_mut().ok_or(VmmError::Unlocked)?;
-        let lock = locks.lock_disk(&new)?;
+        let (locked_path, lock) = locks.lock_disk(&new)?;
         let new = Backend::replacement(new, spec.options.cache);
         machine.gate.hold(Hold::Save);
         if let Err(error) = machine.wait_still() {
@@ -192,7 +192,7 @@ impl Driver {
         }
         // If the replacement fails, the guest has lost its device and must stay paused.
         replace_unit(&machine, &old, new, spec).inspect_err(|_| self.is_spoiled = true)?;
-        locks.replace(lock);
+        locks.replace(locked_path, lock);
         self.own_disks();
         machine.disk_faults.clear_fault(known.index());
         machine.gate.release(Hold::Save);

@@ -99,14 +99,15 @@ impl Driver {
     /// Starts to copy a disk, or reports the progress of the running copy.
     pub(crate) fn copy_disk(
         &mut self,
-        (from, to): (&Path, &Path),
+        from: &Path,
+        to: &Path,
         bytes_per_s: u64,
     ) -> Result<MoveProgress, VmmError> {
         if let Some((_, why)) = self.moves.ended.iter().find(|(target, _)| target == to) {
             return Err(MoveError::Failed(why.clone()).into());
         }
         if self.moves.to(to).is_none() {
-            self.begin_move((from, to), bytes_per_s)?;
+            self.begin_move(from, to, bytes_per_s)?;
         }
         let owns_disks = self.owned().is_ok_and(|machine| machine.gate.owns_disks());
         let Moving { source, mirror, .. } = self.moves.to(to).ok_or(VmmError::NoMachine)?;
@@ -122,7 +123,7 @@ impl Driver {
         }
     }
 
-    fn begin_move(&mut self, (from, to): (&Path, &Path), bytes_per_s: u64) -> Result<(), VmmError> {
+    fn begin_move(&mut self, from: &Path, to: &Path, bytes_per_s: u64) -> Result<(), VmmError> {
         self.next(Verb::Plug)?;
         self.unprotect()?;
         self.interrupt_move("another move has begun");
@@ -143,7 +144,7 @@ impl Driver {
         let caching = machine.plugs.caching();
         let target = Target::spawn(move || {
             let (source, spec, mirror) = &shared;
-            fill(&source.device, (spec, caching), mirror, bytes_per_s)
+            fill(&source.device, spec, caching, mirror, bytes_per_s)
         });
         let target = target.map_err(|source| {
             disk.set_mirror(None);
@@ -187,7 +188,7 @@ impl Driver {
         let (backend, lock) =
             target.hand_over().ok_or_else(not_ready).inspect_err(|_| self.is_spoiled = true)?;
         if let Some(locks) = &mut self.locks {
-            locks.replace((to.to_owned(), lock));
+            locks.replace(to.to_owned(), lock);
         }
         replace_unit(&machine, &source, backend, spec).inspect_err(|_| self.is_spoiled = true)?;
         // Changed-block tracking is bound to the path and the inode, so the next backup must compare the whole disk.
@@ -241,11 +242,13 @@ impl Driver {
 /// been reported as ready (`Stage::Promised`); `None` if the move fails or ends before that.
 fn fill(
     source: &Block,
-    (spec, caching): (&DiskSpec, Caching),
+    spec: &DiskSpec,
+    caching: Caching,
     mirror: &Mirror,
     bytes_per_s: u64,
 ) -> Option<(Backend, DiskLock)> {
-    let (target, lock) = move_target::open(spec, caching).map_err(|why| mirror.fail(why)).ok()?;
+    let (target, lock) =
+        move_target::open(spec, caching).map_err(|why| mirror.fail(why.to_string())).ok()?;
     let target = target.with_large_sectors(source.disk().has_large_sectors());
     let target = target.map_err(|error| mirror.fail(error.to_string())).ok()?;
     // Opening the target can block on a hung storage, and the disk move may have ended meanwhile.

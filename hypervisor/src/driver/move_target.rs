@@ -18,6 +18,7 @@ use bellwether_claim::{DiskLock, DiskLockError};
 use bellwether_schedule::{be_ordinary, be_prompt};
 use bellwether_types::vm::DiskSpec;
 
+use crate::devices::block::DiskError;
 use crate::devices::block::{Backend, Caching, Disk};
 
 type Locked = Result<(), DiskLockError>;
@@ -93,14 +94,25 @@ impl Target {
     }
 }
 
+/// Why a file cannot be the target of a disk move.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum TargetError {
+    #[error(transparent)]
+    Open(#[from] DiskError),
+    #[error("the target is a block device; give a file")]
+    BlockDevice,
+    #[error(transparent)]
+    Lock(#[from] DiskLockError),
+}
+
 /// Opens and locks the target file. The lock ensures that the move does not overwrite a disk that any VM is using.
-pub(super) fn open(spec: &DiskSpec, caching: Caching) -> Result<(Disk, DiskLock), String> {
+pub(super) fn open(spec: &DiskSpec, caching: Caching) -> Result<(Disk, DiskLock), TargetError> {
     refresh_name(&spec.path);
-    let disk = Disk::open(spec.slot_at(0), spec, caching).map_err(|error| error.to_string())?;
+    let disk = Disk::open(spec.slot_at(0), spec, caching)?;
     if disk.is_device() {
-        return Err("the target is a block device; give a file".into());
+        return Err(TargetError::BlockDevice);
     }
-    let lock = acquire(&disk).map_err(|error| error.to_string())?;
+    let lock = acquire(&disk)?;
     Ok((disk, lock))
 }
 
@@ -157,7 +169,9 @@ mod tests {
         drop(hang);
         target.lock(LONG).unwrap().unwrap();
         let handed_over = target.hand_over().unwrap();
-        assert!(open(&spec, Caching::UntilFlush).is_err_and(|why| why.contains("in use")));
+        assert!(
+            open(&spec, Caching::UntilFlush).is_err_and(|why| why.to_string().contains("in use"))
+        );
         drop(handed_over);
     }
 

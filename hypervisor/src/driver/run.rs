@@ -121,7 +121,7 @@ impl Driver {
                 let status = Arc::clone(&self.status_cache) as _;
                 let host = Host { cancel: &self.cancel, status: &status };
                 self.locks =
-                    Some(Locks::acquire(claimant, (epoch, purpose), self.machine()?, wait, host)?);
+                    Some(Locks::acquire(claimant, epoch, purpose, self.machine()?, wait, host)?);
             }
         }
         if let Some(lease) = &self.lease {

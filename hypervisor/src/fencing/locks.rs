@@ -125,7 +125,8 @@ impl Locks {
     /// Takes the claim, then the disks in their order; waits at most `wait` in all.
     pub fn acquire(
         claimant: &Claimant,
-        (epoch, purpose): (u64, Purpose),
+        epoch: u64,
+        purpose: Purpose,
         machine: &Machine,
         wait: Duration,
         host: Host<'_>,
@@ -228,7 +229,7 @@ impl Locks {
     }
 
     /// Stores a disk's lock. If another file had the same path before, that file's lock is released.
-    pub fn replace(&mut self, (path, lock): (PathBuf, DiskLock)) {
+    pub fn replace(&mut self, path: PathBuf, lock: DiskLock) {
         self.release_disk(&path);
         self.disks.push((path, lock));
     }

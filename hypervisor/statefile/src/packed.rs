@@ -52,7 +52,8 @@ pub(crate) fn unpack(present: u64, packed: &[u8], memory: &mut [u8]) -> bool {
 pub(crate) fn close(
     cipher: Option<&Cipher>,
     present: u64,
-    (chunk, place): (u64, u64),
+    chunk: u64,
+    place: u64,
     packed: &mut [u8],
 ) -> ChunkEntry {
     let [checksum, tag_rest] = match cipher {
@@ -66,7 +67,8 @@ pub(crate) fn close(
 pub(crate) fn open(
     cipher: Option<&Cipher>,
     entry: &ChunkEntry,
-    (chunk, place): (u64, u64),
+    chunk: u64,
+    place: u64,
     packed: &mut [u8],
 ) -> bool {
     match cipher {

@@ -248,7 +248,7 @@ impl StateFile {
         let read = self.file.read_exact_at("reading memory", buffer.as_mut_slice(), place);
         read.map_err(|error| ChunkFailure { chunk, error })?;
         let (entry, bytes) = (self.chunks[chunk as usize], &mut buffer.as_mut_slice()[..length]);
-        let is_good = packed::open(self.cipher.as_ref(), &entry, (chunk, place), bytes)
+        let is_good = packed::open(self.cipher.as_ref(), &entry, chunk, place, bytes)
             && packed::unpack(entry.present, bytes, memory);
         if is_good { Ok(()) } else { Err(self.damaged(chunk)) }
     }

@@ -414,7 +414,7 @@ impl MemoryWriter<'_> {
             let (buffer, present) = (buffer.as_mut_slice(), chunk::present_pages(memory));
             let Some(length) = packed::pack(present, memory, buffer) else { return Ok(None) };
             let (cipher, bytes) = (self.writer.cipher.as_ref(), &mut buffer[..length]);
-            let entry = packed::close(cipher, present, (chunk, place), bytes);
+            let entry = packed::close(cipher, present, chunk, place, bytes);
             self.note(chunk, &entry, length as u32);
             let whole = length.next_multiple_of(PAGE_SIZE as usize);
             buffer[length..whole].fill(0);

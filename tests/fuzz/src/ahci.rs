@@ -110,7 +110,11 @@ impl Controller {
     fn migrate(&self, edits: Option<&mut Input<'_>>) -> bool {
         self.hba.pause();
         let state = self.hba.ahci.save();
-        assert_eq!(self.hba.ahci.restore(&state), Ok(()), "the controller refuses its own state");
+        assert_eq!(
+            self.hba.ahci.restore(&state).map_err(|error| error.to_string()),
+            Ok(()),
+            "the controller refuses its own state"
+        );
         assert_eq!(self.hba.ahci.save(), state, "a migration changes the controller");
         let mut section = encode(None, &state).unwrap();
         edits.into_iter().for_each(|input| input.edit(&mut section.bytes));

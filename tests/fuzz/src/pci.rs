@@ -110,7 +110,11 @@ impl Pci {
                 pristine.config[..4],
                 "the guest has changed a device's IDs"
             );
-            assert_eq!(transport.restore(&saved), Ok(()), "the guest can prevent its migration");
+            assert_eq!(
+                transport.restore(&saved).map_err(|error| error.to_string()),
+                Ok(()),
+                "the guest can prevent its migration"
+            );
             assert_eq!(transport.save(), saved);
             transport.bar_write(0x14, &[0]);
             transport.make_way(pristine).unwrap();

@@ -17,11 +17,18 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 /// The limit on keys held down at once, which is more than a keyboard has.
 const HELD_KEYS_MAX: usize = 256;
 
+/// The size of the guest's screen, in pixels.
+#[derive(Clone, Copy)]
+pub struct ScreenSize {
+    pub width: u32,
+    pub height: u32,
+}
+
 /// The guest's keyboard and pointer.
 pub trait Devices: Sync {
     fn has_room(&self) -> bool;
     fn key(&self, code: u32, is_down: bool);
-    fn pointer(&self, event: PointerEvent, size: (u32, u32));
+    fn pointer(&self, event: PointerEvent, size: ScreenSize);
 }
 
 impl Devices for Input {
@@ -33,8 +40,8 @@ impl Devices for Input {
         Input::key(self, code, is_down);
     }
 
-    fn pointer(&self, event: PointerEvent, (width, height): (u32, u32)) {
-        Input::pointer(self, event.x, event.y, width, height, event.buttons);
+    fn pointer(&self, event: PointerEvent, size: ScreenSize) {
+        Input::pointer(self, event.x, event.y, size.width, size.height, event.buttons);
     }
 }
 
@@ -45,7 +52,7 @@ pub struct Controls<'a> {
     wait_max: Duration,
     held: BTreeSet<u32>,
     /// The last event of the pointer, and the size of the screen at that time.
-    pointer: Option<(PointerEvent, (u32, u32))>,
+    pointer: Option<(PointerEvent, ScreenSize)>,
     /// Set if the latest key press was dropped, or is still waiting for space in the guest's keyboard queue.
     is_behind: bool,
     /// Why a key press was dropped.
@@ -112,8 +119,8 @@ impl<'a> Controls<'a> {
         }
     }
 
-    /// Moves the pointer. `size` is the screen's size.
-    pub fn pointer(&mut self, event: PointerEvent, size: (u32, u32)) {
+    /// Moves the pointer.
+    pub fn pointer(&mut self, event: PointerEvent, size: ScreenSize) {
         self.pointer = Some((event, size));
         self.devices.pointer(event, size);
     }
@@ -173,7 +180,7 @@ mod tests {
             self.0.lock().push((code, is_down));
         }
 
-        fn pointer(&self, event: PointerEvent, _: (u32, u32)) {
+        fn pointer(&self, event: PointerEvent, _: ScreenSize) {
             self.key(0, event.buttons != 0);
         }
     }
@@ -233,7 +240,8 @@ mod tests {
         let (queue, gate) = (Queue::default(), open_gate());
         let mut controls = Controls::new(&queue, &gate);
         controls.key(KeyEvent { code: 7, down: true }).await;
-        controls.pointer(PointerEvent { x: 1, y: 1, buttons: 1 }, (8, 8));
+        controls
+            .pointer(PointerEvent { x: 1, y: 1, buttons: 1 }, ScreenSize { width: 8, height: 8 });
         drop(controls);
         assert_eq!(queue.take(), [(7, true), (0, true), (7, false), (0, false)]);
     }

@@ -10,6 +10,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tonic::Status;
 
 use super::FrameSender;
+use super::controls::ScreenSize;
 use crate::devices::vga::Vga;
 
 /// The minimum interval between two renderings.
@@ -67,9 +68,10 @@ impl Renderer {
 }
 
 /// The screen's width and height.
-pub async fn size(vga: Option<&Arc<Vga>>) -> Result<(u32, u32), Status> {
+pub async fn size(vga: Option<&Arc<Vga>>) -> Result<ScreenSize, Status> {
     let vga = Arc::clone(vga.ok_or_else(no_display)?);
-    spawn_blocking(move || vga.size()).await.map_err(failed)
+    let (width, height) = spawn_blocking(move || vga.size()).await.map_err(failed)?;
+    Ok(ScreenSize { width, height })
 }
 
 fn failed(error: impl std::fmt::Display) -> Status {

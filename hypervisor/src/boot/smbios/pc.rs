@@ -30,7 +30,9 @@ pub(super) fn structures(platform: &Platform) -> Vec<Vec<u8>> {
     let bytes = platform.ram.iter().map(|(_, bytes)| bytes).sum();
     let mut all = vec![baseboard(), chassis(), processor(platform.vcpus)];
     all.extend([memory_array(bytes), memory_device(bytes)]);
-    all.extend((0..).zip(&platform.ram).map(|(index, region)| mapped_range(index, *region)));
+    all.extend(
+        (0..).zip(&platform.ram).map(|(index, &(start, bytes))| mapped_range(index, start, bytes)),
+    );
     // The last boot had no errors.
     all.push(structure(32, 0x2000, &[0; 7], &[]));
     all
@@ -103,7 +105,7 @@ fn memory_device(bytes: u64) -> Vec<u8> {
     structure(17, 0x1100, &body.concat(), &["DIMM 0", MAKER])
 }
 
-fn mapped_range(index: u16, (start, bytes): (u64, u64)) -> Vec<u8> {
+fn mapped_range(index: u16, start: u64, bytes: u64) -> Vec<u8> {
     let last = start + bytes - 1;
     let (kib, extended) = match u32::try_from(last >> 10) {
         Ok(last_kib) if last_kib < u32::MAX => ([(start >> 10) as u32, last_kib], [0; 2]),

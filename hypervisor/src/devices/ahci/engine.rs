@@ -27,10 +27,16 @@ const DEVICE_BITS_FIS: u32 = 1 << 3;
 const HOST_BUS_ERROR: u32 = 1 << 29;
 const TASK_FILE_ERROR: u32 = 1 << 30;
 
-/// For each kind of FIS: its offset in the received FIS area, and its type code.
-const PIO_SETUP: (u64, u8) = (0x20, 0x5f);
-const REGISTER: (u64, u8) = (0x40, 0x34);
-const DEVICE_BITS: (u64, u8) = (0x58, 0xa1);
+/// A kind of FIS.
+struct FisKind {
+    /// Its offset in the received FIS area.
+    offset: u64,
+    type_code: u8,
+}
+
+const PIO_SETUP: FisKind = FisKind { offset: 0x20, type_code: 0x5f };
+const REGISTER: FisKind = FisKind { offset: 0x40, type_code: 0x34 };
+const DEVICE_BITS: FisKind = FisKind { offset: 0x58, type_code: 0xa1 };
 const FIS_INTERRUPT: u8 = 0x40;
 const FIS_TO_HOST: u8 = 0x20;
 
@@ -283,7 +289,8 @@ impl Port {
     }
 
     /// Stores a FIS in guest memory. The type goes last, because some firmware polls it.
-    fn receive(&self, memory: &GuestMemory, (offset, kind): (u64, u8), rest: &[u8]) {
+    fn receive(&self, memory: &GuestMemory, kind: FisKind, rest: &[u8]) {
+        let FisKind { offset, type_code: kind } = kind;
         let place = self.registers.received_fis + offset;
         if self.registers.command & RECEIVE != 0
             && memory.write_slice(rest, GuestAddress(place + 1)).is_ok()

@@ -32,6 +32,7 @@ use super::pci::{ConfigSpace, PciDevice};
 use super::saved::SavedDevice;
 use crate::GuestMemory;
 use crate::base::gate::Gate;
+use crate::devices::StateError;
 use port::{Abandoned, Port};
 
 /// Intel's ICH9 in AHCI mode. Drivers bind to the class; OVMF's boot order also needs these IDs.
@@ -315,20 +316,18 @@ impl SavedDevice for Ahci {
 
     /// Restores the controller's saved state. Commands that were incomplete at the save are restarted later, by
     /// [`Ahci::wake`].
-    fn restore(&self, saved: &AhciV1) -> Result<(), String> {
+    fn restore(&self, saved: &AhciV1) -> Result<(), StateError> {
         let mut state = self.state.lock();
         let theirs = Vec::from_iter(saved.ports.iter().map(|port| port.number));
         let ours = Vec::from_iter(state.ports.keys().copied());
         if theirs != ours {
-            return Err(format!(
-                "the VM was saved with devices on the SATA ports {theirs:?}, but has them on {ours:?}"
-            ));
+            return Err(StateError::SataPorts { saved: theirs, actual: ours });
         }
         for (port, saved) in state.ports.values().zip(&saved.ports) {
             if discriminant(&port.device) != discriminant(&saved.device)
                 || !saved.registers.is_valid()
             {
-                return Err(format!("the state of SATA port {} is invalid", port.number));
+                return Err(StateError::SataPort { port: port.number });
             }
         }
         self.config.lock().restore(&saved.config)?;

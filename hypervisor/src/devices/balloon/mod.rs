@@ -34,6 +34,7 @@ use super::virtio::engine::{Backend, Broken, Engine, Queues};
 use super::virtio::{FEATURE_INDIRECT, FEATURE_VERSION_1, Link, VirtioDevice, read_image};
 use crate::base::clock;
 use crate::base::gate::Gate;
+use crate::devices::StateError;
 use crate::kvm::kick::borrow_event;
 use hints::Hints;
 
@@ -169,7 +170,7 @@ impl SavedDevice for Balloon {
         }
     }
 
-    fn restore(&self, state: &BalloonV2) -> Result<(), String> {
+    fn restore(&self, state: &BalloonV2) -> Result<(), StateError> {
         self.shared.target.store(state.target_pages, Ordering::SeqCst);
         self.shared.actual.store(state.actual_pages, Ordering::SeqCst);
         self.shared.hints.restore(state.hint_command);

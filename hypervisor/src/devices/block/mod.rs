@@ -73,6 +73,7 @@ use super::virtio::{
 };
 use crate::GuestMemory;
 use crate::base::barrier::{Outlet, Window};
+use crate::devices::StateError;
 use inbox::Inbox;
 use lanes::Lanes;
 use limits::Limits;
@@ -310,22 +311,21 @@ impl Block {
     }
 
     /// Checks that the disk is the one that the VM was saved with.
-    pub fn restore_disk(&self, state: DiskV1) -> Result<(), String> {
+    pub fn restore_disk(&self, state: DiskV1) -> Result<(), StateError> {
         let disk = &self.shared.disk;
         if !self.shared.is_measured {
-            disk.measure().map_err(|error| error.to_string())?;
+            disk.measure().map_err(|error| StateError::Disk(error.into()))?;
         }
         if state.read_only == disk.is_read_only() && disk.keep_length(state.sectors) {
             return Ok(());
         }
-        Err(format!(
-            "the VM was saved with {} sectors (read-only: {}), {} has {} (read-only: {})",
-            state.sectors,
-            state.read_only,
-            disk.path().display(),
-            disk.sectors(),
-            disk.is_read_only()
-        ))
+        Err(StateError::OtherDisk {
+            path: disk.path().to_owned(),
+            saved_sectors: state.sectors,
+            was_read_only: state.read_only,
+            sectors: disk.sectors(),
+            is_read_only: disk.is_read_only(),
+        })
     }
 }
 
@@ -355,19 +355,18 @@ impl SavedDevice for Block {
     }
 
     /// Restores the device. Fails unless the disk's size and read-only mode match the saved state.
-    fn restore(&self, state: &BlockV2) -> Result<(), String> {
+    fn restore(&self, state: &BlockV2) -> Result<(), StateError> {
         self.restore_disk(DiskV1 { sectors: state.sectors, read_only: state.read_only })?;
         if state.queues.len() != self.queues() {
-            return Err(format!(
-                "the saved state has {} queues, but the device has {}",
-                state.queues.len(),
-                self.queues()
-            ));
+            return Err(StateError::QueueCount {
+                saved: state.queues.len(),
+                actual: self.queues(),
+            });
         }
         let queues = state.queues.iter().map(|queue| queue.map(QueueV1::to_queue).transpose());
-        let queues: Vec<_> = queues.collect::<Result<_, _>>().map_err(|error| error.to_string())?;
+        let queues: Vec<_> = queues.collect::<Result<_, _>>()?;
         if queues.iter().flatten().any(|queue| !queue.is_valid(&self.shared.memory)) {
-            return Err("a queue is not in guest memory".into());
+            return Err(StateError::QueueOutsideMemory);
         }
         self.shared.lanes.assign(queues, state.has_flush, state.is_broken);
         Ok(())

@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 
 use super::PortDevice;
 use crate::base::clock;
+use crate::devices::StateError;
 use crate::kvm::GuestEnd;
 
 const INDEX_MASK: u8 = 0x7f;
@@ -77,9 +78,9 @@ impl Cmos {
         self.0.lock().clone()
     }
 
-    pub fn restore(&self, state: CmosV1) -> Result<(), String> {
+    pub fn restore(&self, state: CmosV1) -> Result<(), StateError> {
         if state.registers.len() != REGISTERS {
-            return Err(format!("{} registers, not {REGISTERS}", state.registers.len()));
+            return Err(StateError::CmosSize { saved: state.registers.len(), expected: REGISTERS });
         }
         *self.0.lock() = state;
         Ok(())

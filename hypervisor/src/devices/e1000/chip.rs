@@ -9,6 +9,7 @@ use super::registers::*;
 use super::saved::{Chip, PhyV1};
 use super::transmit::PACKET_BYTES_MAX;
 use super::{Fault, eeprom};
+use crate::devices::StateError;
 use crate::devices::to_number;
 use crate::devices::virtio::read_image;
 
@@ -50,16 +51,16 @@ impl Chip {
     }
 
     /// Validates a saved state for a NIC with the address `mac`.
-    pub fn check(&self, mac: Mac) -> Result<(), String> {
+    pub fn check(&self, mac: Mac) -> Result<(), StateError> {
         if self.mac != mac {
-            return Err(format!("the VM was saved with MAC address {}, not {mac}", self.mac));
+            return Err(StateError::OtherMac { saved: self.mac, actual: mac });
         }
         if let Some(offset) = self.registers.keys().find(|at| **at >= BYTES || **at & 3 != 0) {
-            return Err(format!("the NIC has no register {offset:#x}"));
+            return Err(StateError::NicRegister { offset: *offset });
         }
         match &self.packet {
             Some(packet) if packet.bytes.len() > PACKET_BYTES_MAX => {
-                Err("the NIC's unfinished packet is too long".into())
+                Err(StateError::Malformed("the NIC's unfinished packet is too long"))
             }
             _ => Ok(()),
         }

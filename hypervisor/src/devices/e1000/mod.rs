@@ -43,6 +43,7 @@ use crate::GuestMemory;
 use crate::base::barrier::{Outlet, Window};
 use crate::base::clock;
 use crate::base::gate::Gate;
+use crate::devices::StateError;
 use worker::Worker;
 
 const VENDOR_INTEL: u16 = 0x8086;
@@ -266,7 +267,7 @@ impl SavedDevice for E1000 {
         E1000V1 { config: self.shared.function.save(), chip: state.chip.clone() }
     }
 
-    fn restore(&self, saved: &E1000V1) -> Result<(), String> {
+    fn restore(&self, saved: &E1000V1) -> Result<(), StateError> {
         saved.chip.check(self.mac())?;
         let mut state = self.shared.state.lock();
         self.shared.function.restore(&saved.config)?;

@@ -36,6 +36,7 @@ use super::saved::SavedDevice;
 use super::warnings::Warnings;
 use crate::GuestMemory;
 use crate::base::layout::{FLASH, VARIABLES_BYTES};
+use crate::devices::StateError;
 use crate::devices::nvram::{BLOCK_BYTES, Nvram};
 use crate::kvm::{KvmError, Vm};
 
@@ -250,13 +251,13 @@ impl SavedDevice for Flash {
         self.state.lock().clone()
     }
 
-    fn restore(&self, saved: &FlashV1) -> Result<(), String> {
+    fn restore(&self, saved: &FlashV1) -> Result<(), StateError> {
         let is_outside = saved.pending.iter().any(|block| u64::from(*block) >= BLOCKS);
         if is_outside || saved.pending.len() as u64 > BLOCKS {
-            return Err(format!("the pending blocks are not among the flash's {BLOCKS}"));
+            return Err(StateError::FlashBlocks { blocks: BLOCKS });
         }
         let state = &mut *self.state.lock();
-        self.set_mode(state, saved.mode).map_err(|error| error.to_string())?;
+        self.set_mode(state, saved.mode).map_err(|error| StateError::Kvm(error.into()))?;
         state.clone_from(saved);
         Ok(())
     }

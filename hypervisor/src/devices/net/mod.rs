@@ -41,6 +41,7 @@ use super::virtio::{
 use crate::GuestMemory;
 use crate::base::clock;
 use crate::base::gate::Gate;
+use crate::devices::StateError;
 use announce::Announce;
 use pairs::Ends;
 use vectored::{Body, HEAD_BYTES, LONG_BYTES};
@@ -198,21 +199,14 @@ impl SavedDevice for Net {
         NetV3 { mac: self.mac(), engine, pairs, is_asked_to_announce }
     }
 
-    fn restore(&self, state: &NetV3) -> Result<(), String> {
+    fn restore(&self, state: &NetV3) -> Result<(), StateError> {
         if state.mac != self.mac() {
-            return Err(format!(
-                "the VM was saved with MAC address {}, not {}",
-                state.mac,
-                self.mac()
-            ));
+            return Err(StateError::OtherMac { saved: state.mac, actual: self.mac() });
         }
         let EngineV1 { features, is_broken, queues } = &state.engine;
         let found = queues.as_ref().map_or(self.queues(), Vec::len);
         if found != self.queues() {
-            return Err(format!(
-                "the saved state has {found} queues, but the device has {}",
-                self.queues()
-            ));
+            return Err(StateError::QueueCount { saved: found, actual: self.queues() });
         }
         let mut queues = queues.clone();
         for engine in &self.engines.0 {
@@ -224,7 +218,7 @@ impl SavedDevice for Net {
         if self.ends.set_in_use(state.pairs.into()) {
             Ok(())
         } else {
-            Err(format!("cannot activate {} queue pairs", state.pairs))
+            Err(StateError::QueuePairs { pairs: state.pairs.into() })
         }
     }
 }

@@ -1,5 +1,7 @@
 //! The configuration space of a PCI function: 256 bytes, and a mask of the bits that the guest can write.
 
+use crate::devices::StateError;
+
 pub const COMMAND: u8 = 0x04;
 pub const COMMAND_IO: u16 = 1;
 pub const COMMAND_MEMORY: u16 = 1 << 1;
@@ -188,9 +190,9 @@ impl ConfigSpace {
     }
 
     /// Restores the guest-writable bits. All other bits must match what this VMM offers.
-    pub fn restore(&mut self, saved: &[u8]) -> Result<(), String> {
+    pub fn restore(&mut self, saved: &[u8]) -> Result<(), StateError> {
         if saved.len() != SIZE {
-            return Err(format!("a configuration space has {SIZE} bytes, not {}", saved.len()));
+            return Err(StateError::ConfigSize { saved: saved.len(), expected: SIZE });
         }
         let mut variable = self.writable;
         if self.bytes[usize::from(INTERRUPT_PIN)] != 0 {
@@ -198,9 +200,7 @@ impl ConfigSpace {
         }
         let differs = |&index: &usize| (saved[index] ^ self.bytes[index]) & !variable[index] != 0;
         if let Some(index) = (0..SIZE).find(differs) {
-            return Err(format!(
-                "saved PCI configuration byte {index:#x} does not match this device"
-            ));
+            return Err(StateError::ConfigByte { index });
         }
         self.bytes.copy_from_slice(saved);
         Ok(())
@@ -239,7 +239,7 @@ mod tests {
     fn saved_config_space_of_another_device_is_refused() {
         let config = ConfigSpace::new(0x1af4, 0x1042, 0x01_0000);
         let mut other = ConfigSpace::new(0x1af4, 0x1041, 0x02_0000);
-        assert!(other.restore(&config.save()).unwrap_err().contains("0x2"));
+        assert!(other.restore(&config.save()).unwrap_err().to_string().contains("0x2"));
         assert!(other.restore(&[0; 3]).is_err());
     }
 }

@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 
 use super::config::ConfigSpace;
 use super::{HostBridgeV1, PciDevice};
+use crate::devices::StateError;
 
 const VENDOR_INTEL: u16 = 0x8086;
 const DEVICE_440FX: u16 = 0x1237;
@@ -32,7 +33,7 @@ impl HostBridge {
         HostBridgeV1 { config: self.0.lock().save() }
     }
 
-    pub fn restore(&self, state: &HostBridgeV1) -> Result<(), String> {
+    pub fn restore(&self, state: &HostBridgeV1) -> Result<(), StateError> {
         self.0.lock().restore(&state.config)
     }
 }

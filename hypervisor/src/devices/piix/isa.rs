@@ -5,6 +5,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::IsaBridgeV1;
+use crate::devices::StateError;
 use crate::devices::line::{Interrupts, PIRQS};
 use crate::devices::pci::{ConfigSpace, PciDevice};
 use crate::devices::saved::SavedDevice;
@@ -60,7 +61,7 @@ impl SavedDevice for IsaBridge {
         IsaBridgeV1 { config: self.config.lock().save() }
     }
 
-    fn restore(&self, state: &IsaBridgeV1) -> Result<(), String> {
+    fn restore(&self, state: &IsaBridgeV1) -> Result<(), StateError> {
         let mut config = self.config.lock();
         config.restore(&state.config)?;
         self.route(&config);

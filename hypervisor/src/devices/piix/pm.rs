@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 
 use super::PowerManagementV1;
 use crate::base::{clock, layout};
+use crate::devices::StateError;
 use crate::devices::pci::{ConfigSpace, PciDevice};
 use crate::devices::power::AcpiPm;
 use crate::devices::saved::SavedDevice;
@@ -220,7 +221,7 @@ impl SavedDevice for PowerManagement {
         }
     }
 
-    fn restore(&self, saved: &PowerManagementV1) -> Result<(), String> {
+    fn restore(&self, saved: &PowerManagementV1) -> Result<(), StateError> {
         let mut state = self.state.lock();
         state.config.restore(&saved.config)?;
         state.timer = Timer::starting(saved.ticks, saved.has_overflowed, clock::boottime_ns());

@@ -22,6 +22,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
+use crate::devices::StateError;
 use crate::devices::guest_agent::Pipe;
 use virtio_queue::Queue;
 use vmm_sys_util::eventfd::{EFD_NONBLOCK, EventFd};
@@ -112,7 +113,7 @@ impl SavedDevice for Ports {
         PortsV1 { engine: self.engine.save(), agent: self.controls.lock()[AGENT_PORT] }
     }
 
-    fn restore(&self, state: &PortsV1) -> Result<(), String> {
+    fn restore(&self, state: &PortsV1) -> Result<(), StateError> {
         self.engine.restore(&state.engine)?;
         self.controls.lock()[AGENT_PORT] = state.agent;
         self.agent.set_open(state.agent.is_open);

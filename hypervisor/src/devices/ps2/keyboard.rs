@@ -2,6 +2,7 @@
 
 use super::saved::KeyboardV1;
 use super::scan_codes::{BREAK_SET_1, EXTENDED, EXTENDED_PAUSE, to_set_2};
+use crate::devices::StateError;
 
 pub const ACK: u8 = 0xfa;
 /// Sent by the driver, this asks for the last byte again. Sent by the device, it rejects a command.
@@ -128,12 +129,12 @@ impl KeyboardV1 {
         }
     }
 
-    pub fn check(&self) -> Result<(), String> {
+    pub fn check(&self) -> Result<(), StateError> {
         if self.replies.len() > REPLY_BYTES_MAX || self.scan_codes.len() > QUEUE_BYTES_MAX {
-            return Err("the keyboard's queue is too long".into());
+            return Err(StateError::Malformed("the keyboard's queue is too long"));
         }
         match self.pressed.iter().find(|code| !is_key(**code)) {
-            Some(code) => Err(format!("the keyboard has no key {code:#x}")),
+            Some(code) => Err(StateError::UnknownKey { code: (*code).into() }),
             None => Ok(()),
         }
     }

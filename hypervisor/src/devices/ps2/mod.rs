@@ -21,6 +21,7 @@ use parking_lot::Mutex;
 use super::PortDevice;
 use super::line::Line;
 use super::saved::SavedDevice;
+use crate::devices::StateError;
 use crate::kvm::GuestEnd;
 use saved::Channel;
 
@@ -144,7 +145,7 @@ impl SavedDevice for Ps2 {
         self.state.lock().controller.clone()
     }
 
-    fn restore(&self, saved: &Ps2V1) -> Result<(), String> {
+    fn restore(&self, saved: &Ps2V1) -> Result<(), StateError> {
         saved.keyboard.check()?;
         saved.mouse.check()?;
         let mut state = self.state.lock();

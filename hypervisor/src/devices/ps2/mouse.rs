@@ -2,6 +2,7 @@
 
 use super::keyboard::{ACK, RESEND, SELF_TEST_PASSED};
 use super::saved::MouseV1;
+use crate::devices::StateError;
 
 const SCALE_1_TO_1: u8 = 0xe6;
 const SCALE_2_TO_1: u8 = 0xe7;
@@ -141,11 +142,11 @@ impl MouseV1 {
         [flags, x as u8, y as u8].into_iter().chain(self.has_wheel.then_some(wheel as u8)).collect()
     }
 
-    pub fn check(&self) -> Result<(), String> {
+    pub fn check(&self) -> Result<(), StateError> {
         if self.output.len() <= QUEUE_BYTES_MAX {
             Ok(())
         } else {
-            Err("the mouse's queue is too long".into())
+            Err(StateError::Malformed("the mouse's queue is too long"))
         }
     }
 }

@@ -180,5 +180,5 @@ fn the_golden_state_restores_queued_bytes_and_releases_held_keys() {
 fn a_state_with_an_overlong_queue_is_refused() {
     let mut saved = Ps2V1::default();
     saved.mouse.output.resize(1000, 0);
-    assert!(unconnected().restore(&saved).unwrap_err().contains("too long"));
+    assert!(unconnected().restore(&saved).unwrap_err().to_string().contains("too long"));
 }

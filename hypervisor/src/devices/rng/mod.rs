@@ -18,6 +18,7 @@ use super::virtio::engine::{Backend, Broken, Engine, Queues};
 use super::virtio::{Chain, FEATURE_INDIRECT, FEATURE_VERSION_1, Link, VirtioDevice};
 use crate::GuestMemory;
 use crate::base::gate::Gate;
+use crate::devices::StateError;
 
 const QUEUE_SIZES: [u16; 1] = [64];
 const DEVICE_TYPE: u16 = 4;
@@ -45,7 +46,7 @@ impl SavedDevice for Rng {
         RngV1 { engine: self.engine.save() }
     }
 
-    fn restore(&self, state: &RngV1) -> Result<(), String> {
+    fn restore(&self, state: &RngV1) -> Result<(), StateError> {
         self.engine.restore(&state.engine)
     }
 }

@@ -19,6 +19,7 @@ use super::line::Line;
 use super::saved::SavedDevice;
 use super::ticker::{Ticker, Timed};
 use crate::base::clock;
+use crate::devices::StateError;
 use crate::kvm::GuestEnd;
 
 const INDEX: u16 = 0;
@@ -112,7 +113,7 @@ impl SavedDevice for Rtc {
         self.state.lock().clone()
     }
 
-    fn restore(&self, state: &RtcV1) -> Result<(), String> {
+    fn restore(&self, state: &RtcV1) -> Result<(), StateError> {
         *self.state.lock() = state.clone();
         self.line.set(state.is_interrupting());
         Ok(())

@@ -17,6 +17,7 @@ use super::PortDevice;
 use super::console::{Console, Output};
 use super::saved::SavedError;
 use crate::base::layout::SERIAL_PORT;
+use crate::devices::StateError;
 use crate::kvm::GuestEnd;
 
 /// The limit for input that waits for the guest. Excess input is refused, not dropped.
@@ -92,7 +93,7 @@ impl Serial {
         let output = Output(Arc::clone(&self.console));
         let uart =
             Uart::from_state(&registers, self.line.clone(), NoEvents, output).map_err(|error| {
-                SavedError::Mismatch { kind: "serial".into(), why: format!("{error:?}") }
+                SavedError::Mismatch { kind: "serial".into(), why: StateError::Uart(error) }
             })?;
         *self.port.lock() = Port { uart, waiting };
         Ok(())

@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use serde::{Deserialize, Serialize};
 use vm_superio::serial::SerialState;
 
+use crate::devices::StateError;
 use crate::devices::saved::{SavedError, SavedForm};
 
 /// The UART's registers in address order, and the input that the guest has not read.
@@ -49,8 +50,7 @@ impl SerialV1 {
 
     pub(super) fn into_parts(self) -> Result<(SerialState, VecDeque<u8>), SavedError> {
         if self.waiting.len() > super::INPUT_BYTES_MAX {
-            let why =
-                format!("{} bytes of pending input exceed the buffer size", self.waiting.len());
+            let why = StateError::SerialInput { bytes: self.waiting.len() };
             return Err(SavedError::Mismatch { kind: Self::KIND.into(), why });
         }
         let state = SerialState {

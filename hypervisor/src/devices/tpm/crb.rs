@@ -7,6 +7,7 @@
 use std::ops::Range;
 
 use super::saved::CrbV1;
+use crate::devices::StateError;
 
 /// The guest-physical addresses of the registers and the buffer.
 pub const MEMORY: Range<u64> = 0xfed4_0000..0xfed4_1000;
@@ -72,13 +73,16 @@ impl Crb {
         self.0.clone()
     }
 
-    pub fn restored(saved: &CrbV1) -> Result<Self, String> {
+    pub fn restored(saved: &CrbV1) -> Result<Self, StateError> {
         if saved.buffer.len() != BUFFER_BYTES {
-            return Err(format!("its buffer has {} bytes, not {BUFFER_BYTES}", saved.buffer.len()));
+            return Err(StateError::TpmBuffer {
+                saved: saved.buffer.len(),
+                expected: BUFFER_BYTES,
+            });
         }
         let crb = Self(saved.clone());
         if saved.is_started && crb.check_command().is_err() {
-            Err("its command in flight is malformed".into())
+            Err(StateError::Malformed("its command in flight is malformed"))
         } else {
             Ok(crb)
         }

@@ -31,6 +31,7 @@ use super::MemoryDevice;
 use super::saved::SavedDevice;
 use crate::base::barrier::Outlet;
 use crate::base::gate::Gate;
+use crate::devices::StateError;
 use crate::devices::nvram::Nvram;
 use crb::Crb;
 use store::{Medium, STATE_BYTES_MAX, Store, StoreError};
@@ -243,16 +244,16 @@ impl SavedDevice for Tpm {
         TpmV1 { crb: state.crb.save(), blobs: state.blobs.clone() }
     }
 
-    fn restore(&self, saved: &TpmV1) -> Result<(), String> {
+    fn restore(&self, saved: &TpmV1) -> Result<(), StateError> {
         let crb = Crb::restored(&saved.crb)?;
         let backend = self.0.backend.lock();
         if let Some(BlobsV1 { permanent, volatile }) = &saved.blobs {
             // Reject an empty state, for which swtpm would create a new TPM.
             if [permanent, volatile].iter().any(|it| !(1..=STATE_BYTES_MAX).contains(&it.len())) {
-                return Err("the TPM's state has an invalid size".into());
+                return Err(StateError::Malformed("the TPM's state has an invalid size"));
             }
             let loaded = backend.power_on(Some(permanent.as_slice()), Some(volatile.as_slice()));
-            loaded.map_err(|error| error.to_string())?;
+            loaded.map_err(|error| StateError::Tpm(error.into()))?;
         }
         let mut state = self.0.state.lock();
         (state.crb, state.blobs) = (crb, saved.blobs.clone());

@@ -33,6 +33,7 @@ use super::warnings::Warnings;
 use crate::GuestMemory;
 use crate::base::clock;
 use crate::base::gate::Gate;
+use crate::devices::StateError;
 use saved::ControllerV1;
 
 const VENDOR_INTEL: u16 = 0x8086;
@@ -210,7 +211,7 @@ impl SavedDevice for Uhci {
         UhciV1 { config: self.function.save(), controller: state.controller.clone() }
     }
 
-    fn restore(&self, saved: &UhciV1) -> Result<(), String> {
+    fn restore(&self, saved: &UhciV1) -> Result<(), StateError> {
         saved.controller.tablet.check()?;
         let mut state = self.state.lock();
         self.function.restore(&saved.config)?;

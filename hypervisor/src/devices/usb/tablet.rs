@@ -4,6 +4,7 @@
 
 use super::descriptors::{self, CONTROL_PACKET_BYTES, REPORT_ENDPOINT};
 use super::saved::{ControlV1, Report, TabletV1};
+use crate::devices::StateError;
 
 /// The coordinate of the right and bottom edges.
 pub const POSITION_MAX: u16 = 0x7fff;
@@ -170,11 +171,11 @@ impl TabletV1 {
         if room < REPORT_BYTES { Err(Refusal::Babble) } else { Ok(encode(report)) }
     }
 
-    pub fn check(&self) -> Result<(), String> {
+    pub fn check(&self) -> Result<(), StateError> {
         let is_long =
             matches!(&self.control, ControlV1::Replying(rest) if rest.len() > REPLY_BYTES_MAX);
         if is_long || self.reports.len() > REPORTS_MAX {
-            Err("the tablet's queue is too long".into())
+            Err(StateError::Malformed("the tablet's queue is too long"))
         } else {
             Ok(())
         }

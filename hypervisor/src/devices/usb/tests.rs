@@ -263,5 +263,5 @@ fn the_golden_state_is_restored_and_keeps_working() {
     assert_eq!(driver.poll(), Ok(vec![1, 9, 0, 0x34, 0x12, 0]));
     let mut overlong = driver.uhci.save();
     overlong.controller.tablet.reports.resize(1000, Report::default());
-    assert!(driver.uhci.restore(&overlong).unwrap_err().contains("too long"));
+    assert!(driver.uhci.restore(&overlong).unwrap_err().to_string().contains("too long"));
 }

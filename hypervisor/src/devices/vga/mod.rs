@@ -38,6 +38,7 @@ use super::warnings::Warnings;
 use super::{MemoryDevice, PortDevice, to_number};
 use crate::GuestMemory;
 use crate::base::layout::VIDEO_RAM_BYTES;
+use crate::devices::StateError;
 use crate::kvm::{GuestEnd, KvmError};
 use memory::{VideoRam, Window};
 use palette::Palette;
@@ -280,14 +281,16 @@ impl SavedDevice for Vga {
         VgaV1 { config: self.config.lock().save(), registers, dispi }
     }
 
-    fn restore(&self, saved: &VgaV1) -> Result<(), String> {
+    fn restore(&self, saved: &VgaV1) -> Result<(), StateError> {
         let mut restored = new_config();
         restored.restore(&saved.config)?;
         if !saved.registers.dac.is_valid() {
-            return Err("the saved palette is malformed".into());
+            return Err(StateError::Malformed("the saved palette is malformed"));
         }
         if !saved.dispi.is_valid() {
-            return Err("the saved display mode is not one that this adapter can set".into());
+            return Err(StateError::Malformed(
+                "the saved display mode is not one that this adapter can set",
+            ));
         }
         *self.state.lock() = State { registers: saved.registers.clone(), dispi: saved.dispi };
         self.configure(|config| *config = restored);

@@ -28,6 +28,7 @@ use super::{Chain, ChainError, Link, Piece, QueueV1};
 use crate::GuestMemory;
 use crate::base::barrier::{Barrier, Outlet, Window};
 use crate::base::gate::Gate;
+use crate::devices::StateError;
 use crate::devices::warnings::Warnings;
 use crate::kvm::kick::borrow_event;
 
@@ -327,19 +328,18 @@ impl Engine {
     }
 
     /// Restores the queues. They must match this device and lie in guest memory.
-    pub fn restore(&self, state: &EngineV1) -> Result<(), String> {
+    pub fn restore(&self, state: &EngineV1) -> Result<(), StateError> {
         let mut queues = match &state.queues {
             None => None,
             Some(queues) if queues.len() != self.doorbells.len() => {
-                return Err(format!(
-                    "the saved state has {} queues, but the device has {}",
-                    queues.len(),
-                    self.doorbells.len()
-                ));
+                return Err(StateError::QueueCount {
+                    saved: queues.len(),
+                    actual: self.doorbells.len(),
+                });
             }
             Some(queues) => {
                 let queues = queues.iter().map(|queue| self.to_queue(queue.as_ref()));
-                Some(queues.collect::<Result<Vec<_>, String>>()?)
+                Some(queues.collect::<Result<Vec<_>, StateError>>()?)
             }
         };
         let (features, is_broken) = (state.features, state.is_broken);
@@ -348,13 +348,13 @@ impl Engine {
         Ok(())
     }
 
-    fn to_queue(&self, state: Option<&QueueV1>) -> Result<Option<Queue>, String> {
+    fn to_queue(&self, state: Option<&QueueV1>) -> Result<Option<Queue>, StateError> {
         let Some(state) = state else { return Ok(None) };
-        let queue = state.to_queue().map_err(|error| error.to_string())?;
+        let queue = state.to_queue()?;
         if queue.is_valid(&self.memory) {
             Ok(Some(queue))
         } else {
-            Err("a queue is not in guest memory".into())
+            Err(StateError::QueueOutsideMemory)
         }
     }
 

@@ -6,6 +6,7 @@ use parking_lot::Mutex;
 use vmm_sys_util::eventfd::{EFD_NONBLOCK, EventFd};
 
 use super::{MsixEntryV1, read_image};
+use crate::devices::StateError;
 use crate::devices::to_number;
 use crate::kvm::{IrqRouter, KvmError, MsiMessage};
 
@@ -115,14 +116,13 @@ impl Msix {
         control: u16,
         entries: &[MsixEntryV1],
         pending: u64,
-    ) -> Result<(), String> {
+    ) -> Result<(), StateError> {
         let mut table = self.table.lock();
         if entries.len() != table.vectors.len() {
-            return Err(format!(
-                "the saved state has {} MSI-X vectors, but the device has {}",
-                entries.len(),
-                table.vectors.len()
-            ));
+            return Err(StateError::VectorCount {
+                saved: entries.len(),
+                actual: table.vectors.len(),
+            });
         }
         for (vector, entry) in table.vectors.iter_mut().zip(entries) {
             vector.entry = *entry;

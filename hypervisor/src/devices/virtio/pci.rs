@@ -21,6 +21,7 @@ use super::msix::CONTROL_ENABLE;
 use super::{COMMON_BYTES, Common, Link, VirtioDevice, VirtioPciV1, read_image};
 use crate::GuestMemory;
 use crate::base::layout;
+use crate::devices::StateError;
 use crate::devices::pci::{ConfigSpace, PciDevice};
 use crate::devices::to_number;
 use crate::kvm::{KvmError, Vm};
@@ -160,19 +161,18 @@ impl VirtioPci {
     }
 
     /// Restores the state. The interrupt routes are only staged; they take effect at the `IrqRouter`'s next commit.
-    pub fn restore(&self, state: &VirtioPciV1) -> Result<(), String> {
+    pub fn restore(&self, state: &VirtioPciV1) -> Result<(), StateError> {
         let mut common = self.common.lock();
         if state.queues.len() != common.queues.len() {
-            return Err(format!(
-                "the saved state has {} queues, but the device has {}",
-                state.queues.len(),
-                common.queues.len()
-            ));
+            return Err(StateError::QueueCount {
+                saved: state.queues.len(),
+                actual: common.queues.len(),
+            });
         }
         // Unknown features matter only if the device had accepted them with FEATURES_OK.
         let unknown = state.driver_features & !common.device_features;
         if unknown != 0 && state.status & STATUS_FEATURES_OK != 0 {
-            return Err(format!("the driver uses features {unknown:#x} that this device lacks"));
+            return Err(StateError::UnknownFeatures { features: unknown });
         }
         let mut config = self.config.lock();
         config.space.restore(&state.config)?;

@@ -28,6 +28,7 @@ use super::virtio::engine::Engine;
 use super::virtio::{FEATURE_INDIRECT, FEATURE_VERSION_1, Link, VirtioDevice, read_image};
 use crate::GuestMemory;
 use crate::base::gate::Gate;
+use crate::devices::StateError;
 use switch::Switch;
 
 const RECEIVE: usize = 0;
@@ -75,7 +76,7 @@ impl SavedDevice for Vsock {
         VsockV1 { engine: self.engine.save() }
     }
 
-    fn restore(&self, state: &VsockV1) -> Result<(), String> {
+    fn restore(&self, state: &VsockV1) -> Result<(), StateError> {
         self.shared.owes_reset.store(state.engine.queues.is_some(), Ordering::SeqCst);
         self.engine.restore(&state.engine)
     }

@@ -25,8 +25,13 @@ const WRITE_BYTES: usize = 64 << 10;
 /// The size of the socket's read buffer. rustls by itself reads only 4 KiB at a time.
 const READ_BYTES: usize = 128 << 10;
 
-/// The kind, version and payload of a state section. Postcard encodes a `ByteBuf` like a `Vec<u8>`, but in one copy.
-pub(super) type WireSection = (String, u32, serde_bytes::ByteBuf);
+/// A state section. Postcard encodes a `ByteBuf` like a `Vec<u8>`, but in one copy.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct WireSection {
+    pub kind: String,
+    pub version: u32,
+    pub bytes: serde_bytes::ByteBuf,
+}
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Message {

@@ -39,8 +39,8 @@ pub enum Token {
     Standby(NonZeroU64),
 }
 
-fn from_wire((kind, version, bytes): WireSection) -> Section {
-    Section { kind, version, bytes: bytes.into_vec() }
+fn from_wire(wire: WireSection) -> Section {
+    Section { kind: wire.kind, version: wire.version, bytes: wire.bytes.into_vec() }
 }
 
 /// A VM that is being received. Dropping this ends the thread.
@@ -327,7 +327,8 @@ mod tests {
     fn a_sync_keeps_the_sections_that_it_omits_and_a_partial_one_changes_none() {
         let mut staged = Staged::default();
         let mut read = |payloads: &[Option<u8>], mut batches: &[u8]| {
-            let section = |byte| (String::new(), 1, vec![byte].into());
+            let section =
+                |byte| WireSection { kind: String::new(), version: 1, bytes: vec![byte].into() };
             let sections = payloads.iter().map(|it| it.map(section)).collect();
             let head = SyncHead { token: NonZeroU64::MIN, sections, batch_bytes: 2 };
             let is_whole = staged.read(head, &mut batches).is_ok();
@@ -343,7 +344,7 @@ mod tests {
     fn a_section_is_encoded_as_in_earlier_releases() {
         let (kind, payload) = ("vcpu".to_owned(), vec![0x80_u8; 300]);
         let released = postcard::to_stdvec(&(&kind, 1_u32, &payload)).unwrap();
-        let section: WireSection = (kind, 1, payload.into());
+        let section = WireSection { kind, version: 1, bytes: payload.into() };
         assert_eq!(postcard::to_stdvec(&section).unwrap(), released);
     }
 }

@@ -170,5 +170,5 @@ fn await_done(link: &mut Link) -> io::Result<()> {
 }
 
 fn to_wire(section: Section) -> WireSection {
-    (section.kind, section.version, section.bytes.into())
+    WireSection { kind: section.kind, version: section.version, bytes: section.bytes.into() }
 }

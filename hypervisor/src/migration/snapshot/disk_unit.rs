@@ -5,6 +5,7 @@ use bellwether_statefile::{Section, Sections};
 
 use super::LoadError;
 use super::unit::{UnitState, take};
+use crate::devices::StateError;
 use crate::devices::block::{Block, DiskV1};
 use crate::devices::saved::{SavedDevice, SavedError, encode, section_name};
 use crate::kvm::KvmError;
@@ -23,7 +24,10 @@ impl DiskUnit {
     /// The disk's state. The guest must be paused, and the disk drained.
     pub fn state(&self) -> DiskState {
         match &self.virtio {
-            Some(unit) => DiskState::Virtio((unit.transport.save(), unit.device.save())),
+            Some(unit) => DiskState::Virtio(UnitState {
+                transport: unit.transport.save(),
+                device: unit.device.save(),
+            }),
             None => DiskState::Other(self.device.save_disk()),
         }
     }
@@ -44,7 +48,7 @@ impl DiskUnit {
 
     pub fn make_way(&self, state: &DiskState) -> Result<(), KvmError> {
         match (&self.virtio, state) {
-            (Some(unit), DiskState::Virtio((transport, _))) => unit.transport.make_way(transport),
+            (Some(unit), DiskState::Virtio(state)) => unit.transport.make_way(&state.transport),
             _ => Ok(()),
         }
     }
@@ -53,7 +57,7 @@ impl DiskUnit {
         let restored = match (&self.virtio, state) {
             (Some(unit), DiskState::Virtio(state)) => return unit.restore(state, self.instance()),
             (None, DiskState::Other(state)) => self.device.restore_disk(*state),
-            _ => Err("the disk was saved on another bus".into()),
+            _ => Err(StateError::OtherBus),
         };
         let kind = section_name::<DiskV1>(self.instance());
         restored.map_err(|why| SavedError::Mismatch { kind, why })

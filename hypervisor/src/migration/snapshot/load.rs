@@ -383,9 +383,9 @@ impl Machine {
         for (nic, state) in nics.iter().zip(&state.nics) {
             nic.make_way(state)?;
         }
-        self.rng.transport.make_way(&state.rng.0)?;
-        self.balloon.transport.make_way(&state.balloon.0)?;
-        self.ports.transport.make_way(&state.ports.0)?;
+        self.rng.transport.make_way(&state.rng.transport)?;
+        self.balloon.transport.make_way(&state.balloon.transport)?;
+        self.ports.transport.make_way(&state.ports.transport)?;
         self.vsock.make_way_if_present(state.vsock.as_ref())?;
         for (disk, state) in disks.iter().zip(&state.disks) {
             disk.restore(state)?;

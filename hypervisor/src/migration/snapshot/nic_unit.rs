@@ -6,6 +6,7 @@ use bellwether_statefile::{Section, Sections};
 use super::LoadError;
 use super::unit::{UnitState, mismatch, take};
 use crate::base::layout::SLOT_NICS;
+use crate::devices::StateError;
 use crate::devices::e1000::E1000V1;
 use crate::devices::net::Net;
 use crate::devices::saved::{SavedDevice, SavedError, encode};
@@ -38,7 +39,7 @@ impl NicUnit {
 
     pub fn make_way(&self, state: &NicState) -> Result<(), KvmError> {
         match (self.device.transport(), state) {
-            (Some(transport), NicState::Virtio((saved, _))) => transport.make_way(saved),
+            (Some(transport), NicState::Virtio(saved)) => transport.make_way(&saved.transport),
             _ => Ok(()),
         }
     }
@@ -49,7 +50,7 @@ impl NicUnit {
             (Nic::E1000(nic), NicState::E1000(state)) => {
                 nic.restore(state).map_err(mismatch::<E1000V1>(self.instance()))
             }
-            _ => Err(mismatch::<E1000V1>(self.instance())("the NIC had another model".into())),
+            _ => Err(mismatch::<E1000V1>(self.instance())(StateError::OtherNicModel)),
         }
     }
 }

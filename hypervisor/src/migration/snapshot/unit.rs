@@ -4,12 +4,17 @@
 use bellwether_statefile::{Section, Sections};
 
 use super::LoadError;
+use crate::devices::StateError;
 use crate::devices::saved::{SavedDevice, SavedError, SavedForm, decode, encode, section_name};
 use crate::devices::virtio::VirtioPciV1;
 use crate::kvm::KvmError;
 use crate::machine::slots::Unit;
 
-pub type UnitState<D> = (VirtioPciV1, <D as SavedDevice>::Form);
+/// The decoded state of a virtio device and its transport.
+pub struct UnitState<D: SavedDevice> {
+    pub transport: VirtioPciV1,
+    pub device: D::Form,
+}
 
 impl<D: SavedDevice> Unit<D> {
     pub fn save(&self, instance: Option<usize>) -> Result<[Section; 2], SavedError> {
@@ -22,7 +27,8 @@ impl<D: SavedDevice> Unit<D> {
         sections: &mut Sections,
         instance: Option<usize>,
     ) -> Result<UnitState<D>, LoadError> {
-        Ok((take(sections, Some(self.instance()))?, take(sections, instance)?))
+        let transport = take(sections, Some(self.instance()))?;
+        Ok(UnitState { transport, device: take(sections, instance)? })
     }
 
     /// Like `take`, for a device that older VMM versions did not save.
@@ -30,8 +36,10 @@ impl<D: SavedDevice> Unit<D> {
         &self,
         sections: &mut Sections,
     ) -> Result<Option<UnitState<D>>, LoadError> {
-        let transport = take_if_present(sections, Some(self.instance()))?;
-        transport.map(|it| Ok((it, take(sections, None)?))).transpose()
+        let Some(transport) = take_if_present(sections, Some(self.instance()))? else {
+            return Ok(None);
+        };
+        Ok(Some(UnitState { transport, device: take(sections, None)? }))
     }
 
     /// Prepares the virtio transport for restoring `state`, which unmaps the device if its BAR or queues must change.
@@ -39,7 +47,7 @@ impl<D: SavedDevice> Unit<D> {
     /// to other devices.
     pub fn make_way_if_present(&self, state: Option<&UnitState<D>>) -> Result<(), KvmError> {
         match state {
-            Some((transport, _)) => self.transport.make_way(transport),
+            Some(state) => self.transport.make_way(&state.transport),
             None => self.transport.unmap(),
         }
     }
@@ -48,13 +56,11 @@ impl<D: SavedDevice> Unit<D> {
         state.map_or(Ok(()), |state| self.restore(state, None))
     }
 
-    pub fn restore(
-        &self,
-        (transport, device): &UnitState<D>,
-        instance: Option<usize>,
-    ) -> Result<(), SavedError> {
-        self.device.restore(device).map_err(mismatch::<D::Form>(instance))?;
-        self.transport.restore(transport).map_err(mismatch::<VirtioPciV1>(Some(self.instance())))
+    pub fn restore(&self, state: &UnitState<D>, instance: Option<usize>) -> Result<(), SavedError> {
+        self.device.restore(&state.device).map_err(mismatch::<D::Form>(instance))?;
+        self.transport
+            .restore(&state.transport)
+            .map_err(mismatch::<VirtioPciV1>(Some(self.instance())))
     }
 }
 
@@ -74,6 +80,6 @@ pub fn take_if_present<T: SavedForm>(
     sections.take_if_present(&section_name::<T>(instance)).as_ref().map(decode).transpose()
 }
 
-pub(super) fn mismatch<T: SavedForm>(instance: Option<usize>) -> impl Fn(String) -> SavedError {
+pub(super) fn mismatch<T: SavedForm>(instance: Option<usize>) -> impl Fn(StateError) -> SavedError {
     move |why| SavedError::Mismatch { kind: section_name::<T>(instance), why }
 }

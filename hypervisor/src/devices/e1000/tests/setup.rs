@@ -94,7 +94,7 @@ fn the_golden_state_restores_and_completes_a_partly_sent_packet() {
     source.send(&packet[..30], 0);
     let saved = golden("e1000.v1", &E1000V1 { config: config_space().save(), chip: source.chip });
     config_space().restore(&saved.config).unwrap();
-    assert!(saved.chip.check(Mac([2; 6])).unwrap_err().contains("MAC address"));
+    assert!(saved.chip.check(Mac([2; 6])).unwrap_err().to_string().contains("MAC address"));
     saved.chip.check(MAC).unwrap();
     let mut driver = Driver { chip: saved.chip, ..Driver::new() };
     assert_eq!(driver.offer(&packet), Reception::Delivered);
