@@ -104,7 +104,9 @@ impl PageSet {
     pub(crate) fn clear_in(&self, log: &dyn DirtyLog, stop: &StopSignal) -> io::Result<()> {
         for (region, set) in self.regions.iter().enumerate() {
             let mut from = 0;
-            while let Some((first, _)) = set.words.range(from..).next().filter(|_| !stop.is_set()) {
+            while let Some((first, _)) = set.words.range(from..).next()
+                && !stop.is_set()
+            {
                 from = first + CLEAR_WORDS;
                 let mut words = Vec::new();
                 for (number, word) in set.words.range(*first..from) {

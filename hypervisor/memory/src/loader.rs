@@ -470,7 +470,7 @@ impl Loader {
             if status.failed.is_some() || status.remaining == 0 {
                 return false;
             }
-            let pace = self.pace.as_ref().filter(|_| !status.is_hurried);
+            let pace = if status.is_hurried { None } else { self.pace.as_ref() };
             let delay = pace.map_or(Duration::ZERO, Pace::delay);
             if status.urgent == 0 && delay.is_zero() {
                 return true;

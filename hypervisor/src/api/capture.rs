@@ -66,7 +66,7 @@ where
 impl Service {
     pub(super) fn running_machine(&self) -> Result<Arc<Machine>, Status> {
         let view = self.handle.status_cache.view();
-        let machine = view.machine.clone().filter(|_| view.phase == Phase::Running);
+        let machine = if view.phase == Phase::Running { view.machine.clone() } else { None };
         machine.ok_or_else(|| Status::aborted("the VM is not running on this node"))
     }
 }

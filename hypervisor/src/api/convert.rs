@@ -217,6 +217,6 @@ pub fn to_activated(activated: Activated) -> v1::ActivateTimings {
     v1::ActivateTimings {
         lock_us: activated.lock_us,
         resume_us: activated.resume_us,
-        running_at_ns: activated.running_at_ns,
+        running_at_ns: activated.running_at_ns.unwrap_or(0),
     }
 }

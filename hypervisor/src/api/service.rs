@@ -241,7 +241,8 @@ impl Vmm for Service {
             let (machine, spec) = (self.machine()?, with_names(Spec::try_from(spec)?, vm_id));
             machine.adjust(&spec);
             if machine.spec.is_revised() {
-                (vcpus, memory_mib) = (spec.vcpus, spec.memory_mib);
+                vcpus = spec.vcpus;
+                memory_mib = spec.memory_mib;
             }
         }
         let machine = self.machine()?;

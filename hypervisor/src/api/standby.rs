@@ -31,17 +31,17 @@ pub(super) fn to_status(view: &View) -> Option<StandbyStatus> {
     let Report { generation, is_named, end_reason, syncs, bytes, paused, took, recent, .. } =
         &view.protection;
     let is_held = !view.machine.as_ref()?.gate.barrier.is_open();
-    let state = match (end_reason.is_empty(), is_held) {
-        (true, false) => return None,
-        (true, true) if *is_named => SyncState::Ready,
-        (true, true) => SyncState::Starting,
-        (false, true) => SyncState::Ending,
-        (false, false) if view.protection.is_suspended => SyncState::Suspended,
-        (false, false) => SyncState::Ended,
+    let state = match (end_reason, is_held) {
+        (None, false) => return None,
+        (None, true) if *is_named => SyncState::Ready,
+        (None, true) => SyncState::Starting,
+        (Some(_), true) => SyncState::Ending,
+        (Some(_), false) if view.protection.is_suspended => SyncState::Suspended,
+        (Some(_), false) => SyncState::Ended,
     };
     Some(StandbyStatus {
         state: state.as_str().into(),
-        reason: end_reason.clone(),
+        reason: end_reason.clone().unwrap_or_default(),
         generation: *generation,
         syncs: *syncs,
         sent_bytes: *bytes,

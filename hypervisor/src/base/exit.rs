@@ -77,7 +77,9 @@ pub fn install(path: &Path) {
 pub fn note(vm_id: &str, epoch: u64, state: &str) {
     if let Some(recorder) = RECORDER.get() {
         let mut last = recorder.last.lock();
-        (last.vm_id, last.epoch, last.state) = (vm_id.to_owned(), epoch, state.to_owned());
+        last.vm_id = vm_id.to_owned();
+        last.epoch = epoch;
+        last.state = state.to_owned();
     }
 }
 

@@ -332,8 +332,9 @@ impl Gate {
         }
     }
 
-    /// Enters as a disk worker, if the gate is open. If `ignored_hold` names a hold, that hold does not count. It waits during
-    /// a freeze, except on a vCPU, for which the freeze itself waits. No other thread may call it inside the gate.
+    /// Enters as a disk worker, if the gate is open. If `ignored_hold` names a hold, that hold does not count. It waits
+    /// during a freeze, except on a vCPU, for which the freeze itself waits. No other thread may call it inside the
+    /// gate.
     pub fn try_enter(&self, ignored_hold: Option<Hold>) -> Option<Pass<'_>> {
         let mut inside = self.wait_while(|_| self.is_freezing() && !IS_INSIDE.get());
         if !self.is_open_but(ignored_hold) {

@@ -58,7 +58,8 @@ fn boot_params(image: &Image, initrd: Option<&Initrd>, rsdp: u64, map: &[e820::R
     hdr.cmd_line_ptr = layout::CMDLINE as u32;
     if let Some(initrd) = initrd {
         // The address and the size fit into 32 bits, because an initrd lies below 4 GiB.
-        (hdr.ramdisk_image, hdr.ramdisk_size) = (initrd.address as u32, initrd.bytes() as u32);
+        hdr.ramdisk_image = initrd.address as u32;
+        hdr.ramdisk_size = initrd.bytes() as u32;
     }
     let mut params = bootparam::boot_params { hdr, acpi_rsdp_addr: rsdp, ..Default::default() };
     for (entry, range) in params.e820_table.iter_mut().zip(map) {

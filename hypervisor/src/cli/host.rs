@@ -43,7 +43,8 @@ pub fn run(args: RunArgs) -> Result<ExitCode> {
     let initrd = absolute(&args.initrd, "--initrd")?;
     let firmware = absolute(&args.machine.hardware.bios_image().map(Path::to_owned), "--firmware")?;
     let mut spec = to_spec(&args.machine, kernel, args.memory.0, args.cmdline);
-    (spec.options.cpu, spec.options.oem_strings) = (args.cpu.0, args.oem_strings);
+    spec.options.cpu = args.cpu.0;
+    spec.options.oem_strings = args.oem_strings;
     spec.initrd = initrd;
     let config = CreateConfig { firmware, ..to_config(&args.machine, vm_id, spec)? };
     let epoch = args.machine.epoch.unwrap_or(1);
@@ -148,7 +149,7 @@ where
     }
     kick::install_handler().context("install the signal handler for vCPUs")?;
     be_prompt();
-    let for_movers = socket.as_deref().filter(|_| confinement.is_some());
+    let for_movers = if confinement.is_some() { socket.as_deref() } else { None };
     let for_movers = for_movers.map(|path| api::bind(&path.with_extension("cap"))).transpose()?;
     let api =
         socket.as_deref().map(|path| api::bind(path).map(|bound| (bound, path))).transpose()?;

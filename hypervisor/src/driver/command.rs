@@ -50,9 +50,9 @@ pub struct CreateConfig {
 pub struct Activated {
     pub lock_us: u64,
     pub resume_us: u64,
-    /// CLOCK_BOOTTIME at the first `KVM_RUN`, or 0 if the guest has not run yet, for example because an administrator
+    /// CLOCK_BOOTTIME at the first `KVM_RUN`. `None` if the guest has not run yet, for example because an administrator
     /// has paused it.
-    pub running_at_ns: u64,
+    pub running_at_ns: Option<u64>,
 }
 
 /// The channel for a command's reply.

@@ -134,13 +134,13 @@ pub(super) fn watch(
 
 fn update_warning(machine: &Machine, status_cache: &StatusCache) {
     let warning = match check_writable_named(machine) {
-        Ok(()) => String::new(),
-        Err(error @ DiskFileError::Unnamed { .. }) => error.to_string(),
+        Ok(()) => None,
+        Err(error @ DiskFileError::Unnamed { .. }) => Some(error.to_string()),
         // Ignore storage errors here. The guest's own requests report them.
         Err(_) => return,
     };
     if status_cache.view().disk_warning != warning {
-        if !warning.is_empty() {
+        if let Some(warning) = &warning {
             tracing::error!(warning, "a disk file was deleted or replaced");
         }
         status_cache.update(|view| view.disk_warning = warning);

@@ -102,7 +102,7 @@ impl Driver {
     /// shut this one out, no further attempt is made.
     fn not_taken_back(&mut self, error: &LockError) {
         let is_final = error.is_final();
-        let fault = claim_lost(error, is_final);
+        let fault = Some(claim_lost(error, is_final));
         if self.status_cache.view().claim_fault != fault {
             tracing::warn!(%error, "cannot reacquire the locks");
         }

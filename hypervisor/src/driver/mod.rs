@@ -327,7 +327,10 @@ impl Driver {
     fn retry_memory(&self) -> Result<(), VmmError> {
         let gate = &self.machine()?.gate;
         let memory = self.status_cache.view().memory.clone();
-        let Some(memory) = memory.filter(|_| gate.is_held(Hold::IoError)) else { return Ok(()) };
+        if !gate.is_held(Hold::IoError) {
+            return Ok(());
+        }
+        let Some(memory) = memory else { return Ok(()) };
         let accepted = || {
             let _was_held = gate.release(Hold::IoError);
         };
@@ -360,7 +363,8 @@ impl Driver {
                     error,
                     "restored memory cannot be read; the guest is paused"
                 );
-                self.status_cache.update(|view| view.reason = VmmReason::IoError.with(&error));
+                self.status_cache
+                    .update(|view| view.reason = Some(VmmReason::IoError.with(&error)));
             }
         }
     }

@@ -130,7 +130,8 @@ impl Driver {
         self.own_disks();
         let handover = self.locks.as_ref().and_then(Locks::handover);
         self.status_cache.update(|view| {
-            (view.locked, view.epoch) = (true, epoch);
+            view.locked = true;
+            view.epoch = epoch;
             view.handover = handover;
             view.predecessor = self.locks.as_ref().and_then(Locks::predecessor);
             view.fencing = self.locks.as_ref().and_then(Locks::fencing);
@@ -147,8 +148,11 @@ impl Driver {
             lease.set_epoch(0);
         }
         self.status_cache.update(|view| {
-            (view.locked, view.epoch) = (false, 0);
-            (view.handover, view.predecessor, view.fencing) = (None, None, None);
+            view.locked = false;
+            view.epoch = 0;
+            view.handover = None;
+            view.predecessor = None;
+            view.fencing = None;
         });
     }
 
@@ -174,7 +178,9 @@ impl Driver {
         let loaded = loaded.inspect_err(|error| {
             self.is_spoiled = error.is_after_changes() || has_others || file.is_direct();
         })?;
-        if let Some(locks) = self.locks.as_mut().filter(|_| has_others) {
+        if let Some(locks) = self.locks.as_mut()
+            && has_others
+        {
             locks.follow(&machine).inspect_err(|_| self.is_spoiled = true)?;
         }
         // Check the disks now, even if the locks are not held yet. A migration has not released its source at this
@@ -274,11 +280,11 @@ impl Driver {
         // The administrator's hold may be set even if this call did not ask for a pause. After a failed migration the
         // source resumes its own guest, which an administrator may have paused earlier.
         let running_at_ns = if machine.gate.is_held(Hold::Administrator) {
-            0
+            None
         } else {
-            machine.gate.wait_entered(FIRST_RUN_TIMEOUT).unwrap_or(0)
+            machine.gate.wait_entered(FIRST_RUN_TIMEOUT)
         };
-        let resume_us = running_at_ns.saturating_sub(resuming) / 1000;
+        let resume_us = running_at_ns.map_or(0, |at_ns| at_ns.saturating_sub(resuming) / 1000);
         self.forget_sealed(consume);
         self.enter(phase);
         tracing::info!(epoch, lock_us, resume_us, paused, "guest running");

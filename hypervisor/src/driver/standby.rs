@@ -24,7 +24,7 @@ impl Driver {
         let report = self.status_cache.view().protection.clone();
         let epoch = self.save_identity(generation)?.epoch.0;
         let is_same = (report.epoch, report.generation) == (epoch, generation);
-        if is_same && (report.is_named || !report.end_reason.is_empty()) {
+        if is_same && (report.is_named || report.end_reason.is_some()) {
             return self.require_syncs();
         }
         self.next(Verb::Protect)?;
@@ -87,7 +87,10 @@ impl Driver {
 
     fn require_syncs(&self) -> Result<(), VmmError> {
         let reason = self.status_cache.view().protection.end_reason.clone();
-        if reason.is_empty() { Ok(()) } else { Err(StandbyError::Ended(reason).into()) }
+        match reason {
+            Some(reason) => Err(StandbyError::Ended(reason).into()),
+            None => Ok(()),
+        }
     }
 
     /// Ends the protection. If the claim cannot be written, output stays held, and this is tried again by itself.
@@ -155,7 +158,8 @@ impl Driver {
         self.is_spoiled = true;
         let loaded = machine.load_received(received.sections, name, options)?;
         check_writable_named(&machine)?;
-        (self.is_spoiled, self.loaded) = (false, Some(loaded.platform));
+        self.is_spoiled = false;
+        self.loaded = Some(loaded.platform);
         self.enter(phase);
         Ok(())
     }

@@ -24,13 +24,13 @@ pub struct View {
     pub vm_id: String,
     pub epoch: u64,
     pub phase: Phase,
-    /// Why the guest has ended, or why restoring its memory has failed. Empty otherwise.
-    pub reason: String,
+    /// Why the guest has ended, or why restoring its memory has failed.
+    pub reason: Option<String>,
     /// The problem with the claim or the locks that has paused the guest. Meaningful only while the guest is paused for
     /// that reason.
-    pub claim_fault: String,
-    /// A warning that names a deleted or replaced disk file and says how to rescue it; empty if there is no such file.
-    pub disk_warning: String,
+    pub claim_fault: Option<String>,
+    /// A warning that names a deleted or replaced disk file and says how to rescue it.
+    pub disk_warning: Option<String>,
     pub locked: bool,
     pub sealed: Option<Sealed>,
     /// The handover record in the claim.
@@ -61,7 +61,7 @@ impl View {
             Phase::Exited => "exited",
             Phase::Running => return self.shown_running(),
         };
-        (phase, self.reason.clone())
+        (phase, self.reason.clone().unwrap_or_default())
     }
 
     fn shown_running(&self) -> (&'static str, String) {
@@ -73,9 +73,9 @@ impl View {
         let why = if let Some(why) = shut_out {
             claim_lost(&why, true)
         } else if held(Hold::IoError) {
-            self.reason.clone()
+            self.reason.clone().unwrap_or_default()
         } else if held(Hold::Claim) {
-            self.claim_fault.clone()
+            self.claim_fault.clone().unwrap_or_default()
         } else if held(Hold::Superseded) {
             VmmReason::Superseded.code().into()
         } else if held(Hold::Lease) {
@@ -89,11 +89,11 @@ impl View {
         } else if held(Hold::LunPaths) {
             VmmReason::LunPaths.with("draining disk requests before registering a LUN path")
         } else if held(Hold::Unlocked) {
-            self.claim_fault.clone()
+            self.claim_fault.clone().unwrap_or_default()
         } else if held(Hold::Administrator) {
             VmmReason::Administrator.code().into()
-        } else if !self.disk_warning.is_empty() {
-            return ("running", VmmReason::DiskFile.with(&self.disk_warning));
+        } else if let Some(warning) = &self.disk_warning {
+            return ("running", VmmReason::DiskFile.with(warning));
         } else {
             // A save in progress still shows as running. It either seals the VM or leaves it unchanged.
             return ("running", String::new());
@@ -111,9 +111,9 @@ impl Default for StatusCache {
             vm_id: String::new(),
             epoch: 0,
             phase: Phase::Empty,
-            reason: String::new(),
-            claim_fault: String::new(),
-            disk_warning: String::new(),
+            reason: None,
+            claim_fault: None,
+            disk_warning: None,
             locked: false,
             sealed: None,
             handover: None,
@@ -165,7 +165,7 @@ impl RunnerStatus for StatusCache {
     }
 
     fn set_claim_fault(&self, reason: &str) {
-        self.update(|view| reason.clone_into(&mut view.claim_fault));
+        self.update(|view| view.claim_fault = Some(reason.to_owned()));
     }
 }
 
@@ -176,7 +176,7 @@ impl ProtectionStatus for StatusCache {
 
     fn note_end(&self, error: &StandbyError) {
         self.update(|view| {
-            view.protection.end_reason = error.to_string();
+            view.protection.end_reason = Some(error.to_string());
             view.protection.is_suspended = matches!(error, StandbyError::Stopped);
         });
     }

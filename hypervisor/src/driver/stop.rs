@@ -44,7 +44,7 @@ impl Driver {
             }
             machine.consoles().iter().for_each(|(_, console)| console.close());
         }
-        self.status_cache.update(|view| view.reason = reason.to_owned());
+        self.status_cache.update(|view| view.reason = Some(reason.to_owned()));
         tracing::info!(reason, state = %self.phase, took_us = clock::us_since(begun), "VMM exiting");
         crate::base::exit::record(reason);
         self.enter(Phase::Exited);

@@ -233,9 +233,10 @@ impl LeaseGuard {
     /// Sets or clears the lease page's "held" flag, which tells the fencer that the guest is paused. Returns false on
     /// failure.
     fn tell(&self, held: bool) -> bool {
-        let Some(page) = self.page.as_ref().filter(|_| self.arbiter == Arbiter::Lease) else {
+        if self.arbiter != Arbiter::Lease {
             return true;
-        };
+        }
+        let Some(page) = self.page.as_ref() else { return true };
         let outcome = page.set_held(held);
         if let Err(error) = &outcome {
             tracing::error!(%error, held, "cannot report the guest's state to the fencer; it may kill this VMM");

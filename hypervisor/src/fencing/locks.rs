@@ -253,7 +253,9 @@ impl Locks {
         if epoch < self.epoch {
             return Err(LockError::OlderEpoch { held: self.epoch, asked: epoch });
         }
-        if let Some(claim) = self.claim.as_ref().filter(|_| epoch > self.epoch) {
+        if let Some(claim) = self.claim.as_ref()
+            && epoch > self.epoch
+        {
             claim.with(|claim| claim.raise(Epoch(epoch), self.claimant.nonce)).transpose()?;
         }
         if let Some(key) = self.claimant.key(epoch) {

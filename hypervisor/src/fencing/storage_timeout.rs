@@ -78,7 +78,8 @@ impl Silence {
     pub fn record_write(&self, begun_ns: u64, then: impl FnOnce(ServerContact)) {
         let mut state = self.state.lock();
         if begun_ns > state.last_write_ns {
-            (state.last_write_ns, state.longest) = (begun_ns, longest(state.lease));
+            state.last_write_ns = begun_ns;
+            state.longest = longest(state.lease);
         }
         then(state.judge());
     }

@@ -134,8 +134,10 @@ pub(super) fn leaves(entries: &mut Vec<kvm_cpuid_entry2>, cpu: &Processor) {
         let Some([eax, ebx, ecx, edx]) = register_masks(entry.function, entry.index) else {
             return false;
         };
-        (entry.eax, entry.ebx) = (entry.eax & eax, entry.ebx & ebx);
-        (entry.ecx, entry.edx) = (entry.ecx & ecx, entry.edx & edx);
+        entry.eax &= eax;
+        entry.ebx &= ebx;
+        entry.ecx &= ecx;
+        entry.edx &= edx;
         match (entry.function, entry.index) {
             // EAX holds the number of the highest subleaf. Limit it to 2.
             (0x7, 0) => entry.eax = entry.eax.min(2),

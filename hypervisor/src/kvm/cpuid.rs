@@ -56,7 +56,10 @@ pub(super) fn offered(
     // KVM leaves the brand string empty.
     for entry in entries.iter_mut().filter(|entry| BRAND_STRING.contains(&entry.function)) {
         let host = std::arch::x86_64::__cpuid(entry.function);
-        (entry.eax, entry.ebx, entry.ecx, entry.edx) = (host.eax, host.ebx, host.ecx, host.edx);
+        entry.eax = host.eax;
+        entry.ebx = host.ebx;
+        entry.ecx = host.ecx;
+        entry.edx = host.edx;
     }
     Ok(adapt(entries, id, count, caps.tsc_deadline_timer))
 }
@@ -129,7 +132,8 @@ fn limit_xsave(entries: &mut Vec<kvm_cpuid_entry2>, user: u32, supervisor: u32) 
     let ends = entries.iter().filter(|entry| is_part(entry, user)).map(|it| it.ebx + it.eax);
     let size = ends.max().unwrap_or(LEAST).max(LEAST);
     for entry in entries.iter_mut().filter(|it| (it.function, it.index) == (LEAF, 0)) {
-        (entry.ebx, entry.ecx) = (entry.ebx.min(size), size);
+        entry.ebx = entry.ebx.min(size);
+        entry.ecx = size;
     }
 }
 

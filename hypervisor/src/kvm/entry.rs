@@ -113,7 +113,11 @@ impl Vcpu {
 fn set_flat(sregs: &mut kvm_sregs, code: kvm_segment, data: u16, task: u16) {
     let data = segment(data, TYPE_DATA);
     sregs.cs = code;
-    (sregs.ds, sregs.es, sregs.fs, sregs.gs, sregs.ss) = (data, data, data, data, data);
+    sregs.ds = data;
+    sregs.es = data;
+    sregs.fs = data;
+    sregs.gs = data;
+    sregs.ss = data;
     sregs.tr = kvm_segment { limit: 0x67, s: 0, g: 0, db: 0, ..segment(task, TYPE_TASK) };
     sregs.idt.limit = 0;
 }

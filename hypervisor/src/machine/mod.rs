@@ -317,7 +317,8 @@ impl Machine {
 pub fn with_names(mut spec: Spec, vm: VmId) -> Spec {
     let VmSpec { disks, nics, .. } = &mut spec.base;
     let devices = Devices { disks: take(disks), nics: take(nics) }.named(vm);
-    (spec.disks, spec.nics) = (devices.disks, devices.nics);
+    spec.disks = devices.disks;
+    spec.nics = devices.nics;
     spec
 }
 

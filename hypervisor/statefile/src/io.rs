@@ -139,7 +139,7 @@ impl DirectFile {
         let aligned = (address.addr() | length | offset as usize).is_multiple_of(ALIGNMENT);
         loop {
             self.requests.fetch_add(1, Ordering::Relaxed);
-            let direct = self.direct.as_ref().filter(|_| aligned && self.is_direct());
+            let direct = if aligned && self.is_direct() { self.direct.as_ref() } else { None };
             match request(direct.unwrap_or(&self.buffered)) {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error)

@@ -168,7 +168,7 @@ fn check_regions(regions: &[MemoryRegion]) -> Result<(), LayoutError> {
     for region in regions {
         let MemoryRegion { start, length } = *region;
         let pages = length != 0 && start % PAGE_SIZE == 0 && length % PAGE_SIZE == 0;
-        let region_end = start.checked_add(length).filter(|_| pages);
+        let region_end = if pages { start.checked_add(length) } else { None };
         let region_end = region_end.ok_or(LayoutError::BadRegion { start, length })?;
         if start < end {
             return Err(LayoutError::Overlap { start });

@@ -223,7 +223,9 @@ impl StateFile {
             if *present != 0 && !entry.open(self.cipher.as_ref(), chunk, place, bytes) {
                 return Err(self.damaged(chunk));
             }
-            if let Some(length) = self.packed(chunk).filter(|_| !self.is_rewritten(chunk)) {
+            if let Some(length) = self.packed(chunk)
+                && !self.is_rewritten(chunk)
+            {
                 self.read_packed(chunk, place, length, bytes)?;
             }
             self.overlay(chunk, bytes)?;
@@ -261,18 +263,20 @@ impl StateFile {
     /// Whether later pre-copy rounds replace every page that round 0 wrote for a chunk. If so, the round 0 data need
     /// not be read.
     fn is_rewritten(&self, chunk: u64) -> bool {
-        let Some(pages) = self.layout.pages(chunk).filter(|_| !self.rounds.is_empty()) else {
+        if self.rounds.is_empty() {
             return false;
-        };
+        }
+        let Some(pages) = self.layout.pages(chunk) else { return false };
         let newest = self.rounds.among(pages).fold(0u64, |all, (page, _)| all | 1 << page);
         self.chunks[chunk as usize].present & !newest == 0
     }
 
     /// Overwrites a chunk's pages with their versions from later rounds.
     fn overlay(&self, chunk: u64, bytes: &mut [u8]) -> Result<(), ChunkFailure> {
-        let Some(pages) = self.layout.pages(chunk).filter(|_| !self.rounds.is_empty()) else {
+        if self.rounds.is_empty() {
             return Ok(());
-        };
+        }
+        let Some(pages) = self.layout.pages(chunk) else { return Ok(()) };
         let pages = pages.zip(bytes.chunks_mut(PAGE_SIZE as usize));
         self.read_newest(pages.filter_map(|(page, bytes)| Some((self.rounds.newest(page)?, bytes))))
     }

@@ -60,7 +60,7 @@ impl Backups {
         let last = reader.read_at(file.bytes.saturating_sub(9), 64);
         reader.read_from(0, &progress, keep, drop).ok()?;
         assert_eq!((progress.bytes(), last.unwrap().len() as u64), (file.bytes, file.bytes.min(9)));
-        let starts = starts.into_inner().unwrap();
+        let starts = starts.into_inner();
         let first = starts.iter().map(|(offset, _)| *offset).min();
         assert_eq!(reader.zero_until(0).unwrap(), first.unwrap_or(file.bytes));
         for (offset, data) in starts {

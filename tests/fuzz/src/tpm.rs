@@ -82,7 +82,7 @@ fn registers(input: &mut Input<'_>) -> bool {
             assert_eq!(crb::size_in(command), Some(command.len()));
             has_started = true;
         }
-        assert_eq!(Crb::restored(&crb.save()).as_ref(), Ok(&crb));
+        assert_eq!(Crb::restored(&crb.save()).unwrap(), crb);
     }
     has_started
 }

@@ -73,16 +73,20 @@ impl From<Sense> for Refusal {
 impl DriveV1 {
     /// Records that a medium was inserted, or that the tray was closed with a medium in it.
     pub(super) fn load(&mut self) {
-        (self.is_tray_open, self.has_attention, self.event) = (false, true, EVENT_NEW_MEDIUM);
+        self.is_tray_open = false;
+        self.has_attention = true;
+        self.event = EVENT_NEW_MEDIUM;
     }
 
     pub(super) fn unload(&mut self) {
-        (self.has_attention, self.event) = (false, EVENT_REMOVAL);
+        self.has_attention = false;
+        self.event = EVENT_REMOVAL;
     }
 
     /// Resets the drive, which unlocks the tray. The tray does not move, and a pending media change is still reported.
     pub(super) fn reset(&mut self) {
-        (self.sense, self.is_tray_locked) = (NO_SENSE, false);
+        self.sense = NO_SENSE;
+        self.is_tray_locked = false;
     }
 
     /// Records that the image could not be read. Returns the value for the error register.

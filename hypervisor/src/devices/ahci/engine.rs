@@ -108,7 +108,9 @@ impl Port {
             return false;
         }
         self.registers.current_slot = slot;
-        if let Some(control) = command.control().filter(|_| command.is_register_fis()) {
+        if let Some(control) = command.control()
+            && command.is_register_fis()
+        {
             self.control(memory, slot, control);
             return true;
         }
@@ -175,7 +177,8 @@ impl Port {
     fn accept(&mut self, memory: &GuestMemory, slot: u8) {
         self.registers.issued &= !(1 << slot);
         self.registers.queued |= 1 << slot;
-        (self.registers.status, self.registers.error) = (READY, 0);
+        self.registers.status = READY;
+        self.registers.error = 0;
         self.receive(memory, REGISTER, &self.task_file(0, 0, 0));
     }
 
@@ -215,7 +218,8 @@ impl Port {
     }
 
     fn succeed(&mut self, memory: &GuestMemory, slot: u8, running: Running) {
-        (self.registers.status, self.registers.error) = (READY, 0);
+        self.registers.status = READY;
+        self.registers.error = 0;
         self.retire(slot);
         // Write the byte count into the command's header. If the driver has moved the command list since the command
         // started, the count goes to the wrong address.
@@ -239,7 +243,8 @@ impl Port {
 
     /// Fails a command. Its bit stays set in PxCI or PxSACT, which tells the driver that the command is incomplete.
     fn fail(&mut self, memory: &GuestMemory, slot: u8, running: Running, error: u8) {
-        (self.registers.status, self.registers.error) = (FAILED, error);
+        self.registers.status = FAILED;
+        self.registers.error = error;
         match &mut self.device {
             DeviceV1::Disk(settings) if running.is_queued => {
                 settings.queue_error = Some(QueueErrorV1 { tag: slot, error, lba: running.lba });

@@ -292,7 +292,8 @@ impl PciDevice for Ahci {
             let mask = u32::MAX >> (32 - 8 * part.len());
             let value = super::to_number(part) as u32;
             self.write(offset & !3, value << (8 * skipped), mask << (8 * skipped));
-            (offset, data) = (offset + part.len() as u64, rest);
+            offset += part.len() as u64;
+            data = rest;
         }
     }
 }
@@ -334,7 +335,8 @@ impl SavedDevice for Ahci {
         state.is_interrupt_enabled = saved.is_interrupt_enabled;
         let mut abandoned = Vec::new();
         for (port, saved) in state.ports.values_mut().zip(&saved.ports) {
-            (port.registers, port.device) = (saved.registers, saved.device);
+            port.registers = saved.registers;
+            port.device = saved.device;
             abandoned.extend(port.abandon());
         }
         self.update_line(&self.drain(state, abandoned));

@@ -177,8 +177,11 @@ impl Port {
     /// Drops all commands.
     fn stop(&mut self) -> Option<Abandoned> {
         let registers = &mut self.registers;
-        (registers.issued, registers.active, registers.queued) = (0, 0, 0);
-        (registers.current_slot, registers.is_halted) = (0, false);
+        registers.issued = 0;
+        registers.active = 0;
+        registers.queued = 0;
+        registers.current_slot = 0;
+        registers.is_halted = false;
         self.abandon()
     }
 
@@ -223,7 +226,8 @@ impl Port {
                 0
             }
         };
-        (self.registers.error, self.registers.owes_signature) = (DIAGNOSTICS_PASSED, true);
+        self.registers.error = DIAGNOSTICS_PASSED;
+        self.registers.owes_signature = true;
     }
 }
 

@@ -60,12 +60,14 @@ impl Hints {
     fn begin(&self, pages: Arc<FreePages>) {
         let mut state = self.state();
         state.last = state.last.wrapping_add(1).max(FIRST_COMMAND);
-        (state.command, state.pages) = (state.last, Some(pages));
+        state.command = state.last;
+        state.pages = Some(pages);
     }
 
     fn end(&self, command: u32) {
         let mut state = self.state();
-        (state.command, state.pages) = (command, None);
+        state.command = command;
+        state.pages = None;
     }
 
     /// Records the command ID that the driver has sent. The hints that follow belong to that command.
@@ -76,9 +78,10 @@ impl Hints {
     /// Records a free page hint, if the driver sent it under the command ID that the device currently offers.
     pub fn note(&self, ram: &GuestRam, piece: &Piece) {
         let state = self.state();
-        let Some(pages) = state.pages.as_ref().filter(|_| state.received == state.command) else {
+        if state.received != state.command {
             return;
-        };
+        }
+        let Some(pages) = state.pages.as_ref() else { return };
         if let Err(error) = pages.insert(ram, piece.address.0, piece.len.into()) {
             tracing::debug!(%error, "free page hint is outside guest memory");
         }

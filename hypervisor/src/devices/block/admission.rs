@@ -14,8 +14,8 @@ pub(crate) const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// The polling interval for a request that waits for a disk restore or move.
 pub(crate) const DELAY_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Shows that the gate has just allowed disk I/O. It is separate from [`Shared::admit`] because a worker needs it before
-/// it takes a request from the guest's queue.
+/// Shows that the gate has just allowed disk I/O. It is separate from [`Shared::admit`] because a worker needs it
+/// before it takes a request from the guest's queue.
 pub(super) struct GateChecked(());
 
 /// What a request does to the disk's content.

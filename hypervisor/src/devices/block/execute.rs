@@ -223,7 +223,8 @@ impl<'a> Executor<'a> {
             // `fallocate` is unsupported, at least for this range. Fall back to writing zeroes, or ignore a discard.
             Err(error) if job.is_allocating() && cannot_allocate(&error) => {
                 let is_advice = matches!(job.request.kind, RequestKind::Discard { .. });
-                (job.done, job.step) = (if is_advice { job.len() } else { 0 }, Step::Transfer);
+                job.done = if is_advice { job.len() } else { 0 };
+                job.step = Step::Transfer;
                 Ok(())
             }
             // Retry the same step.

@@ -76,7 +76,8 @@ impl Filling {
         let Some(state) = state.as_mut().filter(|it| it.map.missing.any(range)) else {
             return true;
         };
-        (state.cursor, state.awaited) = (range.start, Some((range.clone(), Instant::now())));
+        state.cursor = range.start;
+        state.awaited = Some((range.clone(), Instant::now()));
         false
     }
 

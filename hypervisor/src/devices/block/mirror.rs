@@ -127,7 +127,8 @@ impl Mirror {
         let mut state = self.state();
         if state.stage == *from {
             if to == Stage::Holding {
-                (state.held_at, state.ceiling_bytes) = (Instant::now(), None);
+                state.held_at = Instant::now();
+                state.ceiling_bytes = None;
             }
             state.stage = to;
             return true;

@@ -174,7 +174,9 @@ pub fn wait_readable(
     let mut fds = fds.map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN));
     // If a signal interrupts the wait, the caller finds no completion and waits again.
     let _woken = poll(&mut fds[..1 + usize::from(doorbell.is_some())], limit);
-    if let Some(doorbell) = doorbell.filter(|_| !fds[1].revents().is_empty()) {
+    if let Some(doorbell) = doorbell
+        && !fds[1].revents().is_empty()
+    {
         let _rung = doorbell.read();
     }
 }

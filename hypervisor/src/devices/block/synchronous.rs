@@ -28,8 +28,8 @@ pub enum Refusal {
 }
 
 impl Block {
-    /// Executes one access. The caller must be inside the vCPU gate. If `ignored_hold` names a hold on the gate, that hold
-    /// does not block the access.
+    /// Executes one access. The caller must be inside the vCPU gate. If `ignored_hold` names a hold on the gate, that
+    /// hold does not block the access.
     pub fn access(
         &self,
         access: &mut Access<'_>,

@@ -31,9 +31,10 @@ impl Vectored {
     /// Appends a buffer. Returns false unless it consists of whole pages of one memory region.
     pub fn push(&mut self, address: GuestAddress, len: usize) -> bool {
         let is_aligned = (address.0 | len as u64).is_multiple_of(PAGE_SIZE);
-        let Some(slice) = self.memory.get_slice(address, len).ok().filter(|_| is_aligned) else {
+        if !is_aligned {
             return false;
-        };
+        }
+        let Ok(slice) = self.memory.get_slice(address, len) else { return false };
         if self.is_write {
             // Wait for swapped-out pages here, before the worker checks the lease.
             for at in (0..len).step_by(PAGE_SIZE as usize) {

@@ -224,7 +224,8 @@ impl<'a> Worker<'a> {
         if self.shared.is_broken() {
             return Pass::Idle;
         }
-        (self.is_refused, self.pause) = (false, None);
+        self.is_refused = false;
+        self.pause = None;
         let mut completed = 0;
         let mut done = Vec::new();
         let mut is_busy = false;

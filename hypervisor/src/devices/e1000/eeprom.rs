@@ -59,7 +59,8 @@ impl EepromV1 {
         self.pins = pins & (CLOCK | SELECT | DATA_IN | FLASH_WRITE_CONTROL | REQUEST);
         let bit = u16::from(pins & DATA_IN != 0);
         if pins & SELECT == 0 {
-            (self.command, self.clocks) = (0, 0);
+            self.command = 0;
+            self.clocks = 0;
         } else if has_risen && (self.clocks > 0 || bit == 1) {
             if self.clocks < COMMAND_BITS {
                 self.command = self.command << 1 | bit;

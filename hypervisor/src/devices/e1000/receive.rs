@@ -47,7 +47,7 @@ impl Chip {
             return Ok(Reception::Dropped);
         }
         let wire_bytes = frame.len() + CRC_BYTES;
-        let stripped_tag = tag.filter(|_| self.has(CTRL, CTRL_VME));
+        let stripped_tag = if self.has(CTRL, CTRL_VME) { tag } else { None };
         if stripped_tag.is_some() {
             frame.drain(ADDRESSES_BYTES..ADDRESSES_BYTES + VLAN_BYTES);
         }

@@ -123,7 +123,7 @@ impl Chip {
             vec![packet.bytes]
         };
         frames.retain(|frame| frame.len() + CRC_BYTES <= LONG_WIRE_BYTES_MAX);
-        let tag = packet.vlan_tag.filter(|_| self.has(CTRL, CTRL_VME));
+        let tag = if self.has(CTRL, CTRL_VME) { packet.vlan_tag } else { None };
         for frame in &mut frames {
             if packet.wants_transport_checksum {
                 offload::insert_checksum(frame, context.transport);
@@ -131,7 +131,9 @@ impl Chip {
             if packet.wants_ip_checksum {
                 offload::insert_checksum(frame, context.ip);
             }
-            if let Some(tag) = tag.filter(|_| frame.len() >= ADDRESSES_BYTES) {
+            if let Some(tag) = tag
+                && frame.len() >= ADDRESSES_BYTES
+            {
                 let header = self.get(VET) << 16 | u32::from(tag);
                 frame.splice(ADDRESSES_BYTES..ADDRESSES_BYTES, header.to_be_bytes());
             }

@@ -144,7 +144,8 @@ impl Worker {
                 Reception::Delivered => NETWORK_RECEIVED.add(frame.len() as u64),
                 Reception::Dropped => {}
                 Reception::NoBuffers => {
-                    (state.is_starved, self.held_bytes) = (true, Some(bytes));
+                    state.is_starved = true;
+                    self.held_bytes = Some(bytes);
                     return Ok(false);
                 }
             }

@@ -137,7 +137,9 @@ impl Flash {
             store::format(nvram, &self.content(0, VARIABLES_BYTES)?)?;
             state.stored = Stored::Formatted;
         }
-        while let Some(&block) = state.pending.first().filter(|_| state.is_due) {
+        while let Some(&block) = state.pending.first()
+            && state.is_due
+        {
             let offset = u64::from(block) * BLOCK;
             store::write(nvram, offset, &self.content(offset, BLOCK)?)?;
             state.pending.remove(0);
@@ -225,7 +227,10 @@ impl MemoryDevice for Flash {
     }
 
     fn write(&self, offset: u64, data: &[u8]) {
-        let Some(&first) = data.first().filter(|_| offset < VARIABLES_BYTES) else { return };
+        if offset >= VARIABLES_BYTES {
+            return;
+        }
+        let Some(&first) = data.first() else { return };
         let state = &mut *self.state.lock();
         let next = match state.mode {
             Mode::Program => {

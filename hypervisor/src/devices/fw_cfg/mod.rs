@@ -123,7 +123,8 @@ impl Transfer {
 
 impl FwCfgV1 {
     fn select(&mut self, item: u16) {
-        (self.selected, self.offset) = (item, 0);
+        self.selected = item;
+        self.offset = 0;
     }
 
     /// Reads the next bytes of the selected item. Bytes past its end read as zero.

@@ -65,7 +65,8 @@ pub(crate) struct Heartbeat {
 impl Heartbeat {
     /// Starts monitoring a guest that was resumed from a state file with the guest agent's port open.
     pub fn arm(&mut self, now: Sample) {
-        (self.is_armed, self.last) = (true, now);
+        self.is_armed = true;
+        self.last = now;
     }
 
     pub fn expect_shutdown(&mut self) {

@@ -59,7 +59,9 @@ impl Application {
         let counts = u32::from(self.has_passed || self.age >= monitor.start_period);
         match outcome {
             Ok(None) => {
-                (self.has_passed, self.failures, self.own_failures) = (true, 0, 0);
+                self.has_passed = true;
+                self.failures = 0;
+                self.own_failures = 0;
                 self.detail.clear();
             }
             Ok(Some(detail)) => {

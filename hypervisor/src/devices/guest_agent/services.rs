@@ -104,7 +104,8 @@ impl GuestServices {
     pub fn configure(&self, settings: &Settings) -> Result<(), InvalidValue> {
         let host_file = values::format(&settings.values)?;
         let mut state = self.state();
-        (state.host_file, state.restart_after) = (Some(host_file), settings.restart_after);
+        state.host_file = Some(host_file);
+        state.restart_after = settings.restart_after;
         Ok(())
     }
 

@@ -258,7 +258,7 @@ impl Backend for Cable {
     }
 
     fn rest(&self) -> Option<Duration> {
-        let port = self.ends.uplink.port_poll_interval().filter(|_| self.watches_port());
+        let port = if self.watches_port() { self.ends.uplink.port_poll_interval() } else { None };
         self.limits.rest(clock::boottime_ns()).into_iter().chain(port).min()
     }
 

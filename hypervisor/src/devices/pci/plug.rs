@@ -65,7 +65,8 @@ impl PlugPorts {
     /// Cancels all pending removal requests. The guest may already be acting on one.
     pub fn withdraw(&self) {
         let mut slots = self.slots.lock();
-        (slots.asked, slots.leaving) = (0, 0);
+        slots.asked = 0;
+        slots.leaving = 0;
     }
 
     pub fn is_ejected_by_guest(&self, slot: usize) -> bool {

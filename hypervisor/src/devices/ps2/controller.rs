@@ -124,7 +124,8 @@ impl Ps2V1 {
     }
 
     pub(super) fn write_command(&mut self, command: u8) -> Option<GuestEnd> {
-        (self.command, self.was_command) = (None, true);
+        self.command = None;
+        self.was_command = true;
         match command {
             READ_RAM..=READ_RAM_LAST => self.answer(self.ram[usize::from(command - READ_RAM)]),
             WRITE_RAM..=WRITE_RAM_LAST | WRITE_OUTPUT_PORT..=WRITE_TO_MOUSE => {

@@ -134,7 +134,7 @@ impl KeyboardV1 {
             return Err(StateError::Malformed("the keyboard's queue is too long"));
         }
         match self.pressed.iter().find(|code| !is_key(**code)) {
-            Some(code) => Err(StateError::UnknownKey { code: (*code).into() }),
+            Some(code) => Err(StateError::UnknownKey { code: *code }),
             None => Ok(()),
         }
     }

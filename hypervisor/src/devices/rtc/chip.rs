@@ -146,7 +146,7 @@ impl RtcV1 {
 
     /// The time from the last [`Self::advance`] until the interrupt may be raised.
     pub(super) fn next_interrupt_ns(&self) -> Option<u64> {
-        let period = self.period_ns().filter(|_| self.control & PERIODIC != 0);
+        let period = if self.control & PERIODIC != 0 { self.period_ns() } else { None };
         let periodic = period.map(|period| period - self.seen_ns % period);
         let is_watched = self.control & (ALARM | UPDATE) != 0 && self.is_counting();
         let update = is_watched.then(|| self.until_update_ns());

@@ -256,7 +256,8 @@ impl SavedDevice for Tpm {
             loaded.map_err(|error| StateError::Tpm(error.into()))?;
         }
         let mut state = self.0.state.lock();
-        (state.crb, state.blobs) = (crb, saved.blobs.clone());
+        state.crb = crb;
+        state.blobs = saved.blobs.clone();
         self.0.changed.notify_one();
         Ok(())
     }

@@ -114,7 +114,8 @@ impl TabletV1 {
         match (kind, request, value) {
             (TO_DEVICE, SET_ADDRESS, [new @ ..=127, 0]) => address = new,
             (TO_DEVICE, SET_CONFIGURATION, [configuration @ (0 | 1), 0]) => {
-                (self.is_configured, self.is_halted) = (configuration == 1, false);
+                self.is_configured = configuration == 1;
+                self.is_halted = false;
             }
             (TO_INTERFACE, SET_INTERFACE, [0, 0]) => self.is_halted = false,
             (TO_ENDPOINT, SET_FEATURE | CLEAR_FEATURE, [0, 0]) if index == REPORT_ENDPOINT => {
@@ -167,7 +168,8 @@ impl TabletV1 {
         let is_repeat_due = idle_frames != 0 && self.frames_since_report >= idle_frames;
         let report = self.reports.pop_front().or(is_repeat_due.then_some(self.last_report));
         let report = report.ok_or(Refusal::Nak)?;
-        (self.last_report, self.frames_since_report) = (Report { wheel: 0, ..report }, 0);
+        self.last_report = Report { wheel: 0, ..report };
+        self.frames_since_report = 0;
         if room < REPORT_BYTES { Err(Refusal::Babble) } else { Ok(encode(report)) }
     }
 

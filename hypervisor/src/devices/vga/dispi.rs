@@ -111,7 +111,9 @@ impl DispiV1 {
             _ => {}
         }
         if switches_on {
-            (self.virtual_width, self.x_offset, self.y_offset) = (0, 0, 0);
+            self.virtual_width = 0;
+            self.x_offset = 0;
+            self.y_offset = 0;
         }
         *self = self.fitted();
         if switches_on && value & KEEPS_MEMORY == 0 {
@@ -137,7 +139,8 @@ impl DispiV1 {
         let rows_before_last = u64::from(self.height - 1) * u64::from(self.pitch());
         let bytes = rows_before_last + u64::from(self.bytes_of(self.width));
         if self.start() + bytes > VIDEO_RAM_BYTES {
-            (self.x_offset, self.y_offset) = (0, 0);
+            self.x_offset = 0;
+            self.y_offset = 0;
         }
         self
     }

@@ -379,7 +379,7 @@ impl Engine {
 
     fn wait(&self, backend: &impl Backend) -> io::Result<()> {
         let is_active = self.active().as_ref().is_some_and(|active| self.serves(active));
-        let host = backend.host().filter(|_| is_active);
+        let host = if is_active { backend.host() } else { None };
         let mut fds: Vec<PollFd<'_>> = self
             .doorbells
             .iter()
@@ -387,7 +387,7 @@ impl Engine {
             .chain(host)
             .map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN))
             .collect();
-        let rest = backend.rest().filter(|_| is_active);
+        let rest = if is_active { backend.rest() } else { None };
         let rest = rest.and_then(|rest| Timespec::try_from(rest).ok());
         match poll(&mut fds, rest.as_ref()) {
             Ok(_) | Err(rustix::io::Errno::INTR) => {}
@@ -465,8 +465,8 @@ impl Engine {
     fn notify(&self, queues: &mut Queues<'_>) -> bool {
         let used = std::mem::take(&mut queues.used);
         for (index, queue) in queues.queues.iter().enumerate() {
-            let Some(queue) = queue.as_ref().filter(|_| used[index] > 0) else { continue };
-            if wants_interrupt(queue, &self.memory, used[index]) {
+            let Some(queue) = queue else { continue };
+            if used[index] > 0 && wants_interrupt(queue, &self.memory, used[index]) {
                 self.link.notify_queue(self.numbers[index]);
             }
         }

@@ -35,7 +35,8 @@ impl Intx {
     /// Records two settings from the configuration space: whether MSI-X is enabled, and whether the pin is disabled.
     pub fn configure(&self, has_msix: bool, is_disabled: bool) {
         let mut state = self.state.lock();
-        (state.has_msix, state.is_disabled) = (has_msix, is_disabled);
+        state.has_msix = has_msix;
+        state.is_disabled = is_disabled;
     }
 
     /// Records the addresses of the driver's available rings, or clears them if no driver is active. Call this after

@@ -25,7 +25,8 @@ pub struct Flow {
 impl Flow {
     /// Records the credit information that every packet from the guest carries.
     pub fn process_packet(&mut self, header: &Header) {
-        (self.guest_buffer_bytes, self.guest_passed) = (header.room, header.passed);
+        self.guest_buffer_bytes = header.room;
+        self.guest_passed = header.passed;
     }
 
     /// How many bytes the guest can accept. It is 0 if the guest claims to have consumed more than was sent.
@@ -53,7 +54,8 @@ impl Flow {
 
     /// Writes the host's credit information into a packet for the guest.
     pub fn tell(&mut self, header: &mut Header) {
-        (header.room, header.passed) = (BUFFER_BYTES as u32, self.passed);
+        header.room = BUFFER_BYTES as u32;
+        header.passed = self.passed;
         self.reported = self.passed;
     }
 }

@@ -53,7 +53,7 @@ pub fn asked_port(client: &UnixStream) -> io::Result<Option<u32>> {
         return if is_too_long { Err(io::ErrorKind::InvalidData.into()) } else { Ok(None) };
     };
     let (_, taken) = recv(client, &mut line[..=end], RecvFlags::empty())?;
-    let text = str::from_utf8(&line[..end]).ok().filter(|_| taken == end + 1);
+    let text = if taken == end + 1 { str::from_utf8(&line[..end]).ok() } else { None };
     let port = text.and_then(|text| text.strip_prefix("CONNECT ")?.trim_end().parse().ok());
     port.map(Some).ok_or_else(|| io::ErrorKind::InvalidData.into())
 }

@@ -214,7 +214,7 @@ impl Switch {
         }
         let is_ours =
             (header.from_cid, header.to_cid, header.kind) == (GUEST_CID, HOST_CID, STREAM);
-        let data = data.get(..header.len as usize).filter(|_| is_ours);
+        let data = if is_ours { data.get(..header.len as usize) } else { None };
         let is_taken = match (data, self.connections.get_mut(&key)) {
             (Some(data), Some(connection)) => {
                 connection.process_packet(&header, data, self.now) && !connection.is_over()
@@ -284,7 +284,9 @@ impl Switch {
         let next = behind.find_map(&mut ask);
         let next = next.or_else(|| self.connections.iter_mut().find_map(&mut ask));
         let (key, mut header) = next?;
-        (header.from_cid, header.to_cid, header.kind) = (HOST_CID, GUEST_CID, STREAM);
+        header.from_cid = HOST_CID;
+        header.to_cid = GUEST_CID;
+        header.kind = STREAM;
         (header.from_port, header.to_port) = key;
         header.write(place);
         self.last = key;

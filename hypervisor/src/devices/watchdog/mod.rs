@@ -114,7 +114,7 @@ impl Watchdog {
         self.changed.wait_while(&mut state, is_idle);
         let left = Duration::from_nanos(state.timer.left_ns().unwrap_or(0));
         self.changed.wait_for(&mut state, left.min(STEP));
-        let free_since = self.gate.open_since().filter(|_| self.ram.is_whole());
+        let free_since = if self.ram.is_whole() { self.gate.open_since() } else { None };
         state.count(free_since, clock::boottime_ns())
     }
 

@@ -86,7 +86,7 @@ impl WatchedClaim {
         gate: Arc<Gate>,
         status: Arc<dyn RunnerStatus>,
     ) -> io::Result<Self> {
-        let mount = claim.nfs_mount().filter(|_| fixed_lease.is_none());
+        let mount = if fixed_lease.is_none() { claim.nfs_mount() } else { None };
         let of_ceph = (claim.fencing() == FencingMethod::Eviction).then_some(CEPH_SESSION_TIMEOUT);
         let lease = fixed_lease.or(mount.map(|_| INITIAL_LEASE)).or(of_ceph);
         let guard = status.lease();

@@ -220,7 +220,8 @@ impl Job {
         };
         watched.update(|progress| {
             progress.path = options.directory.join(identity.file_name());
-            (progress.epoch, progress.generation) = (identity.epoch.0, identity.generation);
+            progress.epoch = identity.epoch.0;
+            progress.generation = identity.generation;
             progress.memory_bytes = machine.ram.present_size();
         });
         let (result_sender, result) = sync_channel(1);

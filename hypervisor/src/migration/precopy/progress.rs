@@ -125,7 +125,8 @@ impl Watched {
         let bytes: u64 = pieces.all[before..count].iter().map(Piece::bytes).sum();
         pieces.unread_bytes -= bytes;
         pieces.read_bytes += bytes;
-        (pieces.read, pieces.acknowledged_at) = (Some(count), Some(std::time::Instant::now()));
+        pieces.read = Some(count);
+        pieces.acknowledged_at = Some(std::time::Instant::now());
         self.acknowledged.notify_all();
     }
 

@@ -36,6 +36,7 @@ pub use hardware::HardwareV1;
 pub use load::{LoadError, LoadOptions, Loaded};
 pub use save::{SaveError, SaveTimes, Saved};
 pub use sealed::Sealed;
+pub use unit::UnitState;
 
 use serde::{Deserialize, Serialize};
 

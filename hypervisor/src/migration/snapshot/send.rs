@@ -14,7 +14,8 @@ impl Machine {
     pub fn pause_for_network(&self, warm: &mut UnsealedPreCopy) -> Result<SaveTimes, SaveError> {
         let begun = clock::boottime_ns();
         let stopped_at_ns = self.quiesce()?;
-        (warm.throttle_guard, warm.hinting) = (None, None);
+        warm.throttle_guard = None;
+        warm.hinting = None;
         self.serial.console().flush();
         Ok(SaveTimes { stop_us: clock::us_since(begun), stopped_at_ns, ..Default::default() })
     }

@@ -155,7 +155,10 @@ fn count_copies(
 ) -> io::Result<(Option<ThinPlace>, usize)> {
     let is_disk = |entry: &fs::Entry| entry.name.to_string_lossy().starts_with("disk-");
     let full = fs::read_dir(directory)?.into_iter().filter(is_disk).count();
-    let Some(place) = thin.filter(|_| full == 0) else { return Ok((None, full)) };
+    if full != 0 {
+        return Ok((None, full));
+    }
+    let Some(place) = thin else { return Ok((None, full)) };
     let task = |path: &PathBuf| bellwether_types::thin::task_of(path.file_name()?.to_str()?);
     let count =
         thin::list(&place.directory)?.iter().filter(|it| task(it) == Some(place.task)).count();
@@ -188,7 +191,9 @@ fn revert_disk(disk: &Disk, copy: &DiskCopy, pace: &Pace) -> io::Result<()> {
     let (locked, has_same_key) =
         (Locked::confirmed(disk), copy.codec.key_id() == disk.codec().key_id());
     // A thin copy with another key is full, because only a disk move encrypts a disk.
-    if let Some(thin) = copy.thin.as_ref().filter(|_| has_same_key) {
+    if let Some(thin) = copy.thin.as_ref()
+        && has_same_key
+    {
         disk.thin().revert(&locked, thin, &|bytes| pace.advance(bytes))?;
         return disk.measure().map_err(io::Error::other);
     }

@@ -211,7 +211,7 @@ impl PointDisk {
     fn narrow(&self, options: &PointOptions, may_continue: impl Fn() -> bool) -> Bitmap {
         let (file, codec) = (self.disk().file(), self.disk().codec());
         let mut wanted = Bitmap::new(options.block_bytes);
-        let changed = self.cut.changed.as_ref().ok().filter(|_| !options.everything);
+        let changed = if options.everything { None } else { self.cut.changed.as_ref().ok() };
         let changed = changed.map(|changed| changed.in_blocks_of(options.block_bytes));
         let next_candidate = |offset| match &changed {
             Some(changed) => changed.blocks_from(offset).next(),
@@ -224,7 +224,9 @@ impl PointDisk {
             fs::DataMap::default()
         };
         let (mut offset, mut data) = (0, 0..0);
-        while let Some(candidate) = next_candidate(offset).filter(|_| offset < self.bytes()) {
+        while let Some(candidate) = next_candidate(offset)
+            && offset < self.bytes()
+        {
             if data.end <= candidate.start {
                 data = codec.to_disk(&next_extent(&map, file, codec.start() + candidate.start));
             }

@@ -21,8 +21,8 @@ pub struct Report {
     pub generation: u64,
     /// Whether the claim is known to name the standby.
     pub is_named: bool,
-    /// Why the syncs have ended; empty while they continue.
-    pub end_reason: String,
+    /// Why the syncs have ended; `None` while they continue.
+    pub end_reason: Option<String>,
     /// Whether an operation on the VM has ended them, and not a failure.
     pub is_suspended: bool,
     pub syncs: u64,

@@ -13,6 +13,7 @@ use bellwether_statefile::Section;
 use bellwether_vmm::devices::saved::{SavedDevice, decode};
 use bellwether_vmm::devices::virtio::{VirtioDevice, VirtioPciV1};
 use bellwether_vmm::machine::slots::{Host, Unit};
+use bellwether_vmm::migration::snapshot::UnitState;
 
 use crate::Target;
 use crate::attack::at;
@@ -232,5 +233,5 @@ fn restore<D: VirtioDevice + SavedDevice>(
     if transport.queues.len() >= unit.device.queue_sizes().len() {
         unit.transport.make_way(&transport).unwrap();
     }
-    unit.restore(&(transport, device), None).is_ok()
+    unit.restore(&UnitState { transport, device }, None).is_ok()
 }
