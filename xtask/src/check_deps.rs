@@ -21,6 +21,7 @@ use crate::source;
 /// - Only tests and benchmarks depend on crates below tests/.
 /// - Nothing below crates/ depends on a crate outside it, except proto.
 /// - The top-level modules of the controller and of the VMM use only those of lower layers.
+/// - The controller's features do not name `AdminApi`, and few of its files name tonic's `Status`.
 /// - Every crate forbids unsafe code but those that must have it.
 /// - There is one version each of the crates whose types cross crate boundaries.
 /// - Tests enable no dependency feature that programs lack, so both share one build.
@@ -136,8 +137,7 @@ pub fn run() -> Result<()> {
     let mut problems = workspace.forbidden_edges();
     problems.extend(workspace.shipped_test_code(&root()));
     problems.extend(workspace.upward_edges(&root()));
-    problems.extend(layers::check(&root(), &layers::CONTROLLER)?);
-    problems.extend(layers::check(&root(), &layers::VMM)?);
+    problems.extend(layers::check(&root())?);
     problems.extend(workspace.double_versions());
     problems.extend(workspace.missing_forbids()?);
     problems.extend(workspace.impure_sources()?);

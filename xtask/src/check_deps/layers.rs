@@ -1,6 +1,6 @@
-//! Keeps the top-level modules of the controller and of the VMM free of import cycles.
+//! Keeps the top-level modules of the controller and of the VMM free of import cycles, and gRPC out of the
+//! controller's features.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::Result;
@@ -9,7 +9,7 @@ use super::{read, rust_files};
 use crate::source;
 
 /// A program whose top-level modules are layers.
-pub struct Program {
+struct Program {
     name: &'static str,
     /// The directory of its modules, relative to the repository.
     directory: &'static str,
@@ -17,7 +17,7 @@ pub struct Program {
     layers: &'static [&'static str],
 }
 
-pub const CONTROLLER: Program = Program {
+const CONTROLLER: Program = Program {
     name: "controller",
     directory: "controller/src",
     layers: &[
@@ -57,7 +57,7 @@ pub const CONTROLLER: Program = Program {
     ],
 };
 
-pub const VMM: Program = Program {
+const VMM: Program = Program {
     name: "VMM",
     directory: "hypervisor/src",
     layers: &[
@@ -77,6 +77,11 @@ pub const VMM: Program = Program {
     ],
 };
 
+/// The file that defines `AdminApi` and the macros of the service tables, and the one that serves it.
+const FILES_WITH_ADMIN_API: [&str; 2] = ["scope/handler.rs", "api/mod.rs"];
+/// The most files of the controller that may name tonic's `Status`.
+const FILES_WITH_STATUS_MAX: usize = 80;
+
 /// The code of one file, without comments, strings and its tests.
 struct File {
     name: String,
@@ -84,14 +89,23 @@ struct File {
     code: String,
 }
 
-pub fn check(root: &Path, program: &Program) -> Result<Vec<String>> {
-    let directory = &root.join(program.directory);
-    let mut files = Vec::new();
-    for path in rust_files(directory)? {
-        files.push(File::new(&path.strip_prefix(directory)?.to_string_lossy(), &read(&path)?));
+pub fn check(root: &Path) -> Result<Vec<String>> {
+    let controller = CONTROLLER.read(root)?;
+    let mut problems = layer_problems(&CONTROLLER, &controller);
+    problems.extend(grpc_problems(&controller));
+    problems.extend(layer_problems(&VMM, &VMM.read(root)?));
+    Ok(problems)
+}
+
+impl Program {
+    fn read(&self, root: &Path) -> Result<Vec<File>> {
+        let directory = root.join(self.directory);
+        let mut files = Vec::new();
+        for path in rust_files(&directory)? {
+            files.push(File::new(&path.strip_prefix(&directory)?.to_string_lossy(), &read(&path)?));
+        }
+        Ok(files)
     }
-    let problems = problems(program, &files);
-    Ok(problems.iter().map(|problem| format!("{}/{problem}", program.directory)).collect())
 }
 
 impl File {
@@ -101,49 +115,50 @@ impl File {
         Self { name: name.into(), module, code: source::without_comments_and_strings(product) }
     }
 
-    /// The methods that this file adds to `AdminApi` for other modules. Such a method can be called without an import,
-    /// so imports alone do not show the dependency.
-    fn api_methods(&self) -> impl Iterator<Item = &str> {
-        let blocks = self.code.split("\nimpl AdminApi {").skip(1);
-        let lines = blocks.flat_map(|block| block.lines().take_while(|line| *line != "}"));
-        lines.filter_map(|line| {
-            line.strip_prefix("    pub ")?.split("fn ").nth(1)?.split(['(', '<']).next()
-        })
-    }
-
-    fn calls(&self, method: &str) -> bool {
-        let code = String::from_iter(self.code.split_whitespace());
-        let in_api = self.code.contains("impl AdminApi").then_some("self");
-        in_api.into_iter().chain(["api"]).any(|it| code.contains(&format!("{it}.{method}(")))
+    fn names(&self, identifier: &str) -> bool {
+        self.code.split(|c: char| !c.is_alphanumeric() && c != '_').any(|word| word == identifier)
     }
 }
 
-fn problems(program: &Program, files: &[File]) -> Vec<String> {
+fn layer_problems(program: &Program, files: &[File]) -> Vec<String> {
     let rank = |module: &str| program.layers.iter().position(|it| *it == module);
-    let methods =
-        files.iter().flat_map(|it| it.api_methods().map(|name| (name, it.module.as_str())));
-    let methods = BTreeMap::from_iter(methods);
     let mut problems = Vec::new();
     for file in files {
-        let name = &file.name;
+        let name = format!("{}/{}", program.directory, file.name);
         let Some(own) = rank(&file.module) else {
             problems.push(format!("{name}: its module is not among the {}'s layers", program.name));
             continue;
         };
         let is_above = |module: &str| rank(module).is_some_and(|it| it > own);
         let mut paths = source::paths(&file.code, "crate");
-        if name.strip_prefix(&file.module).is_some_and(|rest| matches!(rest, ".rs" | "/mod.rs")) {
+        if file
+            .name
+            .strip_prefix(&file.module)
+            .is_some_and(|rest| matches!(rest, ".rs" | "/mod.rs"))
+        {
             paths.extend(source::paths(&file.code, "super"));
         }
         let upward = paths.iter().filter(|path| path.split("::").nth(1).is_some_and(is_above));
         problems.extend(upward.map(|path| format!("{name} uses {path} of a higher layer")));
-        let upward =
-            methods.iter().filter(|(method, module)| is_above(module) && file.calls(method));
-        problems.extend(
-            upward.map(|(method, module)| {
-                format!("{name} calls {method} of the higher layer {module}")
-            }),
-        );
+    }
+    problems
+}
+
+/// Features take the parts that they need and return the controller's own errors. Only the service tables convert.
+fn grpc_problems(files: &[File]) -> Vec<String> {
+    let directory = CONTROLLER.directory;
+    let mut problems = Vec::new();
+    for file in files {
+        if file.names("AdminApi") && !FILES_WITH_ADMIN_API.contains(&file.name.as_str()) {
+            problems.push(format!(
+                "{directory}/{} names AdminApi; list a function in a service table instead",
+                file.name
+            ));
+        }
+    }
+    let with_status = files.iter().filter(|file| file.names("Status")).count();
+    if with_status > FILES_WITH_STATUS_MAX {
+        problems.push(format!("{with_status} files of {directory} name Status, and at most {FILES_WITH_STATUS_MAX} may; return base::error::Error instead"));
     }
     problems
 }
@@ -153,25 +168,47 @@ mod tests {
     use super::*;
 
     #[test]
-    fn imports_and_method_calls_go_only_downward() {
+    fn imports_go_only_downward() {
         let files = [
-            (
-                "vms/clone.rs",
-                "use crate::{base::commit, backup::Access};\nimpl AdminApi {\n    pub async fn clone_vm(&self) {}\n}",
-            ),
-            ("tasks/mod.rs", "use super::dr;\nfn run() { api\n.clone_vm() }"),
-            ("backup/restore.rs", "use crate::vms::clone;\nfn run() { api.clone_vm() }"),
-            ("extras.rs", ""),
+            File::new("vms/clone.rs", "use crate::{base::commit, backup::Access};"),
+            File::new("tasks/mod.rs", "use super::dr;"),
+            File::new("backup/restore.rs", "use crate::vms::clone;"),
+            File::new("extras.rs", ""),
         ];
         assert_eq!(
-            problems(&CONTROLLER, &files.map(|(name, source)| File::new(name, source))),
+            layer_problems(&CONTROLLER, &files),
             [
-                "vms/clone.rs uses crate::backup::Access of a higher layer",
-                "tasks/mod.rs uses super::dr of a higher layer",
-                "tasks/mod.rs calls clone_vm of the higher layer vms",
-                "extras.rs: its module is not among the controller's layers",
+                "controller/src/vms/clone.rs uses crate::backup::Access of a higher layer",
+                "controller/src/tasks/mod.rs uses super::dr of a higher layer",
+                "controller/src/extras.rs: its module is not among the controller's layers",
             ]
         );
+    }
+
+    #[test]
+    fn features_do_not_name_admin_api() {
+        let files = [
+            File::new("vms/clone.rs", "impl AdminApi {}"),
+            File::new("vms/start.rs", "// Not part of AdminApi."),
+            File::new("scope/handler.rs", "pub struct AdminApi;"),
+        ];
+        assert_eq!(
+            grpc_problems(&files),
+            [
+                "controller/src/vms/clone.rs names AdminApi; list a function in a service table instead"
+            ]
+        );
+    }
+
+    #[test]
+    fn only_so_many_files_name_status() {
+        let mut files = vec![File::new("vms/show.rs", "use bellwether_proto::v1::VmStatus;")];
+        for _ in 0..FILES_WITH_STATUS_MAX {
+            files.push(File::new("api/vms.rs", "use tonic::{Code, Status};"));
+        }
+        assert!(grpc_problems(&files).is_empty());
+        files.push(File::new("vms/start.rs", "fn start() -> tonic::Status {}"));
+        assert_eq!(grpc_problems(&files).len(), 1);
     }
 
     #[test]
@@ -185,10 +222,10 @@ mod tests {
             File::new("units.rs", ""),
         ];
         assert_eq!(
-            problems(&VMM, &files),
+            layer_problems(&VMM, &files),
             [
-                "devices/nvram.rs uses crate::machine::Machine of a higher layer",
-                "units.rs: its module is not among the VMM's layers",
+                "hypervisor/src/devices/nvram.rs uses crate::machine::Machine of a higher layer",
+                "hypervisor/src/units.rs: its module is not among the VMM's layers",
             ]
         );
     }
