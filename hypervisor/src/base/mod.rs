@@ -1,4 +1,4 @@
-//! What every layer may use: the clock, the guest's address space, the exit record, and the three mechanisms that hold
+//! The lowest layer: the clock, the guest's address space, the exit record, and the three mechanisms that hold
 //! a guest back. The [`gate`] stops it, the [`barrier`] delays its output, and the [`throttle`] slows its vCPUs.
 
 pub mod barrier;

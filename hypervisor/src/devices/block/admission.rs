@@ -18,7 +18,7 @@ pub(crate) const DELAY_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// before it takes a request from the guest's queue.
 pub(super) struct GateChecked(());
 
-/// What a request does to the disk's content.
+/// A request's effect on the disk's content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Effect {
     /// A read, a flush, or a request without I/O.
@@ -38,7 +38,7 @@ impl Effect {
     }
 }
 
-/// What the caller must do with a request.
+/// The caller's next step for a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Admission {
     /// Check the gate once more, and submit it.
