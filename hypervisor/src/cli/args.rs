@@ -36,7 +36,7 @@ Example: boot a guest, save it, and resume it in a new process
 #[command(version, about, after_help = EXIT_STATUS, max_term_width = 100)]
 pub struct Args {
     /// The log level for standard error: error, warn, info, debug, or a filter such as
-    /// `info,bellwether_vmm::lease=debug`.
+    /// `info,bellwether_vmm::fencing=debug`.
     #[arg(long, global = true, env = "BELLWETHER_LOG", default_value = "warn")]
     pub log: String,
     #[command(subcommand)]
