@@ -37,7 +37,7 @@ const JOBS: &[&tasks::Job] = &[
     &vms::disk_checkpoints::REVERT,
     &vms::disk_move::MOVE_DISK,
     &vms::provision::CREATE,
-    &vms::start::REBOOT,
+    &vms::start::reboot::REBOOT,
     &crate::validate::live::VALIDATE,
     &transfer::export::EXPORT,
     &transfer::import::IMPORT,

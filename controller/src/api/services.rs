@@ -90,7 +90,7 @@ serve_scoped! {
 
         fn provision_vm(v1::ProvisionRequest) -> Work = vms::provision::provision_vm;
         fn clone_vm(v1::CloneRequest) -> Work = vms::clone::clone_vm;
-        fn reboot_vm(v1::RebootRequest) -> v1::VmReply = vms::start::reboot_vm;
+        fn reboot_vm(v1::RebootRequest) -> v1::VmReply = vms::start::reboot::reboot_vm;
         fn purge_vm(v1::PurgeRequest) -> v1::PurgeReply = vms::deletion::purge_vm;
         fn get_vm_settings(v1::VmRequest) -> v1::VmSettings = vms::settings::get_vm_settings;
         fn find_vms(v1::FindVmsRequest) -> v1::FindVmsReply = vms::listing::find_vms;
