@@ -68,7 +68,11 @@ impl Recorder {
 
     fn next_batch(&self) -> Option<Vec<Item>> {
         let items = &mut self.queue().items;
-        (!items.is_empty()).then(|| items.drain(..items.len().min(BATCH_MAX)).collect())
+        if items.is_empty() {
+            return None;
+        }
+        let count = items.len().min(BATCH_MAX);
+        Some(items.drain(..count).collect())
     }
 }
 

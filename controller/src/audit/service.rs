@@ -62,8 +62,9 @@ impl AuditApi {
             let (log, archive) = (log.clone(), archive.clone());
             async move {
                 let part = read(move || part_after(after, &log, &archive)).await?;
-                let last = part.last().map(|entry| entry.seq);
-                Ok::<_, Error>(last.map(|last| (stream::iter(part).map(Ok::<_, Error>), last)))
+                let Some(last_seq) = part.last().map(|entry| entry.seq) else { return Ok(None) };
+                let entries = stream::iter(part).map(Ok::<_, Error>);
+                Ok::<_, Error>(Some((entries, last_seq)))
             }
         });
         Ok(Box::pin(parts.try_flatten().map_ok(v1::AuditEntry::from)))
@@ -79,16 +80,20 @@ async fn read<T: Send + 'static>(
 
 fn fill(mut page: Page, log: &Log, archive: &Archive) -> io::Result<Page> {
     let from = page.from;
-    let mut newest = log.entries().rev().filter(|entry| entry.seq <= from);
-    if newest.try_for_each(|entry| page.take(entry)).is_break() {
-        return Ok(page);
+    for entry in log.entries().rev() {
+        if entry.seq <= from && page.take(entry).is_break() {
+            return Ok(page);
+        }
     }
     let from = from.min(log.first_seq() - 1);
-    for file in archive.files()?.into_iter().rev().filter(|first_seq| *first_seq <= from) {
-        let entries = archive.read(file)?;
-        let mut older = entries.iter().rev().filter(|entry| entry.seq <= from);
-        if older.try_for_each(|entry| page.take(entry)).is_break() {
-            return Ok(page);
+    for first_seq in archive.files()?.into_iter().rev() {
+        if first_seq > from {
+            continue;
+        }
+        for entry in archive.read(first_seq)?.iter().rev() {
+            if entry.seq <= from && page.take(entry).is_break() {
+                return Ok(page);
+            }
         }
     }
     page.note_gap(0);

@@ -191,7 +191,7 @@ pub fn address(
     let node = controller.state().nodes.get(&node).cloned();
     let node = node.ok_or_else(|| Error::unavailable("the VM's node is not in the cluster"))?;
     let agent = controller.links.agent(&node).map_err(Error::unavailable)?;
-    let order = order(term, TaskId(0), vm, epoch, &node).map_err(Error::unavailable)?;
+    let order = order(term, TaskId(0), vm, epoch, &node)?;
     Ok((agent, Some(order)))
 }
 
@@ -229,9 +229,12 @@ pub fn order(
     vm: VmId,
     epoch: Epoch,
     node: &Node,
-) -> std::result::Result<v1::Order, String> {
-    let unknown = || format!("node {} has never registered; start its agent", node.name);
-    let boot_id = node.boot_id.ok_or_else(unknown)?.to_string();
+) -> Result<v1::Order, Error> {
+    let Some(boot_id) = node.boot_id else {
+        let text = format!("node {} has never registered; start its agent", node.name);
+        return Err(Error::unavailable(text));
+    };
+    let boot_id = boot_id.to_string();
     Ok(v1::Order { term, task: task.0, vm_id: vm.to_string(), epoch: epoch.0, boot_id })
 }
 

@@ -133,8 +133,8 @@ pub async fn change(controller: &Controller, change: CatalogChange) -> Result<Ou
 /// any step that fails after the first commit.
 pub async fn delete_volume(controller: &Controller, path: &str) -> Result<(), Error> {
     change(controller, CatalogChange::DeleteVolume { path: path.into() }).await?;
-    if let Err(status) = remove_file(controller, path).await {
-        tracing::warn!(path, error = status.message(), "cannot remove a deleted volume's file yet");
+    if let Err(error) = remove_file(controller, path).await {
+        tracing::warn!(path, error = error.message(), "cannot remove a deleted volume's file yet");
     }
     Ok(())
 }

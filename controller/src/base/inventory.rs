@@ -46,7 +46,10 @@ impl Inventory {
     /// Marks the volume or checkpoint `key` as in use. Returns `None` if another request is already using it.
     pub fn hold(&self, key: &str) -> Option<Hold> {
         let is_new = self.lock().held.insert(key.to_owned());
-        is_new.then(|| Hold { inventory: self.clone(), key: key.to_owned() })
+        if !is_new {
+            return None;
+        }
+        Some(Hold { inventory: self.clone(), key: key.to_owned() })
     }
 
     pub fn is_held(&self, key: &str) -> bool {

@@ -25,6 +25,29 @@ type Tls = bellwether_pki::Reloadable<Arc<rustls::ClientConfig>>;
 /// until the cluster has recorded the address.
 const ANNOUNCEMENT_TTL: Duration = Duration::from_secs(5);
 
+/// The recorded address of a member cannot be parsed.
+#[derive(Debug, thiserror::Error)]
+#[error("`{address}` is not an IP address")]
+pub struct InvalidAddress {
+    address: String,
+}
+
+/// Lets each caller choose the kind of its error, as in `map_err(Error::unavailable)`.
+impl From<InvalidAddress> for String {
+    fn from(error: InvalidAddress) -> Self {
+        error.to_string()
+    }
+}
+
+/// Why a member's certificate cannot be read.
+#[derive(Debug, thiserror::Error)]
+pub enum CertificateReadError {
+    #[error(transparent)]
+    Address(#[from] InvalidAddress),
+    #[error(transparent)]
+    Handshake(#[from] std::io::Error),
+}
+
 /// The kind of traffic on a connection. Bulk data gets its own connection, to avoid TCP head-of-line blocking.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Use {
@@ -64,11 +87,20 @@ impl Links {
 
     pub fn announced(&self, controller: u64) -> Option<IpAddr> {
         let announced = self.announced.lock();
-        announced.get(&controller).filter(|(_, at)| at.elapsed() < ANNOUNCEMENT_TTL).map(|it| it.0)
+        let (address, at) = announced.get(&controller)?;
+        if at.elapsed() < ANNOUNCEMENT_TTL { Some(*address) } else { None }
     }
 
-    fn locate(&self, id: u64, node: &ControllerNode, port: u16) -> Result<SocketAddr, String> {
-        self.announced(id).map_or_else(|| resolve(&node.address, port), |ip| Ok((ip, port).into()))
+    fn locate(
+        &self,
+        id: u64,
+        node: &ControllerNode,
+        port: u16,
+    ) -> Result<SocketAddr, InvalidAddress> {
+        match self.announced(id) {
+            Some(ip) => Ok(SocketAddr::new(ip, port)),
+            None => resolve(&node.address, port),
+        }
     }
 
     fn channel(&self, server: ServerIdentity, addr: SocketAddr, usage: Use) -> Channel {
@@ -84,12 +116,12 @@ impl Links {
     }
 
     /// A client for a node's agent, at the address from which the agent registered.
-    pub fn agent(&self, node: &Node) -> Result<AgentClient<Channel>, String> {
+    pub fn agent(&self, node: &Node) -> Result<AgentClient<Channel>, InvalidAddress> {
         self.host(node, Use::Commands).map(AgentClient::new)
     }
 
     /// A connection to an agent, for its gRPC services other than `Agent`.
-    pub fn host(&self, node: &Node, usage: Use) -> Result<Channel, String> {
+    pub fn host(&self, node: &Node, usage: Use) -> Result<Channel, InvalidAddress> {
         Ok(self.channel(
             ServerIdentity::Agent(node.id.0),
             resolve(&node.address, node.agent_port)?,
@@ -98,13 +130,18 @@ impl Links {
     }
 
     /// The API of another controller.
-    pub fn api(&self, id: u64, node: &ControllerNode, usage: Use) -> Result<Channel, String> {
+    pub fn api(
+        &self,
+        id: u64,
+        node: &ControllerNode,
+        usage: Use,
+    ) -> Result<Channel, InvalidAddress> {
         let addr = self.locate(id, node, node.api_port)?;
         Ok(self.channel(ServerIdentity::Controller(id), addr, usage))
     }
 
     /// A connection to the Raft port of another controller, for the services on that port other than Raft itself.
-    pub fn peer(&self, id: u64, node: &ControllerNode) -> Result<Channel, String> {
+    pub fn peer(&self, id: u64, node: &ControllerNode) -> Result<Channel, InvalidAddress> {
         Ok(self.peer_at(id, self.locate(id, node, node.raft_port)?))
     }
 
@@ -118,10 +155,9 @@ impl Links {
         server: ServerIdentity,
         address: &str,
         port: u16,
-    ) -> Result<SystemTime, String> {
+    ) -> Result<SystemTime, CertificateReadError> {
         let addr = resolve(address, port)?;
-        let end = bellwether_pki::certificate_end(addr, self.tls.current(), server).await;
-        end.map_err(|error| error.to_string())
+        Ok(bellwether_pki::certificate_end(addr, self.tls.current(), server).await?)
     }
 
     /// A new connection to the Raft port of another controller.
@@ -131,7 +167,7 @@ impl Links {
     }
 }
 
-fn resolve(address: &str, port: u16) -> Result<SocketAddr, String> {
-    let ip = address.parse().map_err(|_| format!("`{address}` is not an IP address"))?;
+fn resolve(address: &str, port: u16) -> Result<SocketAddr, InvalidAddress> {
+    let ip = address.parse().map_err(|_| InvalidAddress { address: address.to_owned() })?;
     Ok(SocketAddr::new(ip, port))
 }

@@ -73,7 +73,11 @@ async fn ask(controller: &Controller, member: Member, now: SystemTime) -> Option
     match controller.links.certificate_end(server, &address, port).await {
         Ok(end) => judge(name, server, end, now),
         Err(error) => {
-            tracing::debug!(name, error, "cannot read the member's certificate");
+            tracing::debug!(
+                name,
+                error = error.to_string(),
+                "cannot read the member's certificate"
+            );
             None
         }
     }

@@ -85,7 +85,10 @@ impl Schedule {
     /// The time until the next check of a member's certificate is due, unless the state changes. Zero during a CA
     /// rotation.
     fn idle_time(&self) -> Duration {
-        let next = self.next.values().min().filter(|_| self.stage.is_none());
+        if self.stage.is_some() {
+            return Duration::ZERO;
+        }
+        let next = self.next.values().min();
         next.map_or(Duration::ZERO, |at| at.saturating_duration_since(Instant::now()))
     }
 
@@ -208,7 +211,7 @@ fn client(
             links.host(state.nodes.get(&NodeId(id)).context("it was removed")?, Use::Commands)
         }
     };
-    Ok(Some(MemberIdentityClient::new(channel.map_err(anyhow::Error::msg)?)))
+    Ok(Some(MemberIdentityClient::new(channel?)))
 }
 
 fn replacement(

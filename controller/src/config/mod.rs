@@ -69,7 +69,7 @@ pub enum ConfigError {
     #[error("{path}: {source}")]
     Watchdog { path: PathBuf, source: Box<WatchdogTimingError> },
     #[error("{path}: [web]: {problem}")]
-    Web { path: PathBuf, problem: String },
+    Web { path: PathBuf, problem: web::WebConfigError },
 }
 
 impl ControllerConfig {
@@ -102,9 +102,12 @@ impl ControllerConfig {
 
     /// The timing of the `watchdog` fence proof. `None` if it is not configured and the defaults do not fit the lease.
     pub fn watchdog_timing(&self) -> Option<WatchdogTiming> {
+        if self.watchdog.is_some() {
+            return self.watchdog;
+        }
         let default = WatchdogTiming::default();
         let fits = default.validate(self.timing.lease_ms).is_ok();
-        self.watchdog.or_else(|| fits.then_some(default))
+        if fits { Some(default) } else { None }
     }
 }
 

@@ -47,19 +47,34 @@ impl Default for WebConfig {
     }
 }
 
+/// What is wrong with the section `[web]`.
+#[derive(Debug, thiserror::Error)]
+pub enum WebConfigError {
+    #[error("set both `certificate` and `key`, or neither")]
+    IncompleteKeyPair,
+    #[error("`url` must be `https://HOST` or `https://HOST:PORT`")]
+    InvalidUrl,
+    #[error("`names` has more than {NAMES_MAX} entries")]
+    TooManyNames,
+    #[error(transparent)]
+    InvalidName(#[from] bellwether_pki::WebCertificateError),
+}
+
 impl WebConfig {
-    pub fn validate(&self) -> Result<(), String> {
+    pub fn validate(&self) -> Result<(), WebConfigError> {
         if self.certificate.is_some() != self.key.is_some() {
-            return Err("set both `certificate` and `key`, or neither".into());
+            return Err(WebConfigError::IncompleteKeyPair);
         }
         if self.url.is_some() && self.url_host().is_none() {
-            return Err("`url` must be `https://HOST` or `https://HOST:PORT`".into());
+            return Err(WebConfigError::InvalidUrl);
         }
         if self.names.len() > NAMES_MAX {
-            return Err(format!("`names` has more than {NAMES_MAX} entries"));
+            return Err(WebConfigError::TooManyNames);
         }
-        let mut names = self.names.iter().cloned().chain(self.url_host());
-        names.try_for_each(|name| WebCertificate::check_name(&name)).map_err(|it| it.to_string())
+        for name in self.names.iter().cloned().chain(self.url_host()) {
+            WebCertificate::check_name(&name)?;
+        }
+        Ok(())
     }
 
     /// The host in `url`. `None` unless `url` is set and has the form `https://HOST` or `https://HOST:PORT`.
@@ -68,7 +83,10 @@ impl WebConfig {
         let authority = url.parse::<Uri>().ok()?.into_parts().authority?;
         let is_plain =
             url.trim_end_matches('/') == format!("https://{authority}") && !url.contains('@');
-        is_plain.then(|| authority.host().trim_matches(['[', ']']).to_owned())
+        if !is_plain {
+            return None;
+        }
+        Some(authority.host().trim_matches(['[', ']']).to_owned())
     }
 
     /// The IP address of a member's web port: the `listen` address if that is a specific one, and otherwise the
@@ -96,7 +114,8 @@ mod tests {
 
     fn url_of(text: &str) -> Result<String, String> {
         let config: WebConfig = bellwether_input::from_toml(text).map_err(|it| it.to_string())?;
-        config.validate().map(|()| config.public_url([10, 0, 0, 1].into()))
+        config.validate().map_err(|it| it.to_string())?;
+        Ok(config.public_url([10, 0, 0, 1].into()))
     }
 
     #[test]

@@ -46,8 +46,8 @@ pub(super) fn note_in_background(
     }
     tokio::spawn(async move {
         // After a failure, the certificate's next request tries again.
-        if let Err(status) = commit(&controller, change).await {
-            tracing::debug!(serial, error = status.message(), "cannot record a certificate's use");
+        if let Err(error) = commit(&controller, change).await {
+            tracing::debug!(serial, error = error.message(), "cannot record a certificate's use");
         }
         controller.part::<Logins>().noting.lock().remove(&serial);
     });

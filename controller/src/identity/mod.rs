@@ -124,8 +124,8 @@ pub async fn expire_credentials(controller: Arc<Controller>) {
         tokio::time::sleep(EXPIRY_INTERVAL).await;
         let due = due_changes(&controller.state(), controller.clock.now_ms());
         for change in due {
-            if let Err(status) = commit(&controller, change).await {
-                tracing::debug!(error = status.message(), "cannot expire sessions and tokens");
+            if let Err(error) = commit(&controller, change).await {
+                tracing::debug!(error = error.message(), "cannot expire sessions and tokens");
             }
         }
     }

@@ -44,7 +44,7 @@ async fn recheck_user(controller: &Controller, user: String) {
         AccountStatus::Unknown => return,
     };
     let Some(change) = controller.state().auth.account_update(&user, groups) else { return };
-    if let Err(status) = commit(controller, change).await {
-        tracing::debug!(user, error = status.message(), "cannot record a directory user's status");
+    if let Err(error) = commit(controller, change).await {
+        tracing::debug!(user, error = error.message(), "cannot record a directory user's status");
     }
 }

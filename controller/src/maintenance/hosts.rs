@@ -39,7 +39,7 @@ pub async fn list_commands(
 }
 
 fn client(controller: &Controller, node: &Node) -> Result<HostCommandsClient<Channel>, String> {
-    controller.links.host(node, Use::Commands).map(HostCommandsClient::new)
+    Ok(HostCommandsClient::new(controller.links.host(node, Use::Commands)?))
 }
 
 fn no_result(error: Error) -> String {

@@ -165,7 +165,7 @@ async fn maintenance_plan(
     for (node, drain) in nodes.iter().zip(drains) {
         asked.push(maintenance_host(controller, wanted, node, drain));
     }
-    let resumed = wanted.failed.as_ref().filter(|_| wanted.is_resumed);
+    let resumed = if wanted.is_resumed { wanted.failed.as_ref() } else { None };
     Ok(v1::MaintenancePlan {
         task: resumed.map_or(0, |it| it.task.0),
         command: wanted.work.command.clone().unwrap_or_default(),
@@ -196,7 +196,11 @@ async fn maintenance_host(
         migration_ms: drain.migration_ms,
         downtime_ms: drain.downtime_ms,
         command_ms: offered.ok().flatten(),
-        obstacles: obstacles.into_iter().flatten().filter(|_| !only_returns).collect(),
+        obstacles: if only_returns {
+            Vec::new()
+        } else {
+            obstacles.into_iter().flatten().collect()
+        },
     }
 }
 
@@ -245,7 +249,9 @@ fn maintenance_warnings(controller: &Controller, state: &State, wanted: &Wanted)
                 .into(),
         );
     }
-    if let Some(failed) = wanted.failed.as_ref().filter(|_| !wanted.is_resumed) {
+    if let Some(failed) = &wanted.failed
+        && !wanted.is_resumed
+    {
         warnings.push(format!("this replaces task {}, which can then not be resumed", failed.task));
     }
     warnings

@@ -16,7 +16,7 @@ use bellwether_proto::v1;
 use bellwether_proto::v1::member_identity_client::MemberIdentityClient;
 use bellwether_raft::{ControllerNode, RaftStatus};
 use futures::future::join_all;
-use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout};
+use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, timeout};
 
 use crate::base::controller::Controller;
 use crate::dr::link;
@@ -27,11 +27,8 @@ const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(2);
 pub async fn track_addresses(controller: Arc<Controller>) -> anyhow::Result<()> {
     // Both timers tick at the same instants, so that they wake the process only once.
     let start = Instant::now();
-    let [mut announcements, mut records] = [(); 2].map(|()| {
-        let mut tick = interval_at(start, INTERVAL);
-        tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        tick
-    });
+    let mut announcements = ticker(start);
+    let mut records = ticker(start);
     let announcing = async {
         loop {
             announcements.tick().await;
@@ -52,6 +49,12 @@ pub async fn track_addresses(controller: Arc<Controller>) -> anyhow::Result<()> 
     }
 }
 
+fn ticker(start: Instant) -> Interval {
+    let mut tick = interval_at(start, INTERVAL);
+    tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    tick
+}
+
 fn members(status: RaftStatus) -> BTreeMap<u64, ControllerNode> {
     status.voters.into_iter().chain(status.learners).collect()
 }
@@ -59,7 +62,8 @@ fn members(status: RaftStatus) -> BTreeMap<u64, ControllerNode> {
 /// The controllers, with their addresses, to which this controller should announce its own address. Empty if they
 /// already know it.
 fn audience(controller: &Controller) -> Vec<(u64, SocketAddr)> {
-    let (status, own) = (controller.raft.status(), &controller.member);
+    let status = controller.raft.status();
+    let own = &controller.member;
     // A controller that cannot reach a leader keeps announcing, because its copy of its own recorded address may be
     // outdated. `status.leader` does not prove contact: Raft keeps naming the leader of its last vote, even if that
     // leader has been silent since.
@@ -74,14 +78,26 @@ fn audience(controller: &Controller) -> Vec<(u64, SocketAddr)> {
     }
     let mut all = Vec::new();
     for (id, node) in &members {
-        let hints = own.controllers.iter().filter(|it| it.name == node.name).map(|it| it.address);
-        let known =
-            hints.chain(node.address.parse::<IpAddr>().ok()).chain(controller.links.announced(*id));
-        all.extend(known.map(|ip| (*id, SocketAddr::new(ip, node.raft_port))));
+        let mut addresses = Vec::new();
+        for known in &own.controllers {
+            if known.name == node.name {
+                addresses.push(known.address);
+            }
+        }
+        addresses.extend(node.address.parse::<IpAddr>().ok());
+        addresses.extend(controller.links.announced(*id));
+        for ip in addresses {
+            all.push((*id, SocketAddr::new(ip, node.raft_port)));
+        }
     }
     // A controller that has just joined has no Raft membership yet, so use the controllers from its `member.toml`.
-    let unknown = own.controllers.iter().filter(|it| it.id.0 != 0 && members.is_empty());
-    all.extend(unknown.map(|it| (it.id.0, it.raft_addr())));
+    if members.is_empty() {
+        for known in &own.controllers {
+            if known.id.0 != 0 {
+                all.push((known.id.0, known.raft_addr()));
+            }
+        }
+    }
     all.retain(|(id, _)| *id != own.id.0);
     all.sort_unstable();
     all.dedup();
@@ -107,7 +123,8 @@ async fn record(controller: &Controller) -> anyhow::Result<()> {
     if !status.is_leader() {
         return Ok(());
     }
-    let (own, mut members) = (&controller.member, members(status));
+    let own = &controller.member;
+    let mut members = members(status);
     let ids: Vec<u64> = controller.state().controllers.keys().copied().collect();
     for id in ids {
         let announced =
@@ -122,7 +139,9 @@ async fn record(controller: &Controller) -> anyhow::Result<()> {
             let change = IdentityChange::SetAddress { controller: id, address: address.clone() };
             controller.propose(Change::Identity(change)).await?;
         }
-        if let Some(node) = members.remove(&id).filter(|node| node.address != address) {
+        if let Some(node) = members.remove(&id)
+            && node.address != address
+        {
             controller.raft.update_member(id, ControllerNode { address, ..node }).await?;
         }
     }

@@ -195,7 +195,9 @@ impl Nodes for NodesApi {
             }
             error
         })?;
-        if let Some(processor) = processor.filter(|_| answer.known.is_none()) {
+        if let Some(processor) = processor
+            && answer.known.is_none()
+        {
             self.note_cpu(node, boot_id, processor).await?;
         }
         let state = self.controller.state();
@@ -224,7 +226,9 @@ impl Nodes for NodesApi {
         let answer = self.take(contact, gap).await?;
         // Record the node's storage report only after `take` has returned. A report is valid only once a quorum has
         // confirmed this leader, and `take` waits for that.
-        if let Some(storage) = message.storage.filter(|_| !answer.register) {
+        if let Some(storage) = message.storage
+            && !answer.register
+        {
             let methods = storage.fencing.iter().take(STORAGES_MAX).map(storage_method).collect();
             self.controller.observed().fencing.record_report(node, methods, vm_methods);
             let (own, beats) = access(storage)?;
@@ -237,7 +241,9 @@ impl Nodes for NodesApi {
         }
         let capabilities = capabilities(message.capabilities);
         let update = self.controller.state().capability_update(node, boot_id, capabilities);
-        if let Some(change) = update.filter(|_| !answer.register) {
+        if let Some(change) = update
+            && !answer.register
+        {
             self.controller.note_capability_update(node, change);
         }
         let jail = message.jail.chars().take(JAIL_CHARS_MAX).collect();
@@ -305,7 +311,10 @@ fn vm_methods(vms: &[v1::VmObservation]) -> BTreeMap<VmId, FencingMethod> {
 
 fn ceph_report(boot_id: BootId, reported: v1::CephStatus) -> Option<CephReport> {
     let v1::CephStatus { fsid, clients, can_evict } = reported;
-    uuid::Uuid::try_parse(&fsid).is_ok().then_some(CephReport { boot_id, fsid, clients, can_evict })
+    if uuid::Uuid::try_parse(&fsid).is_err() {
+        return None;
+    }
+    Some(CephReport { boot_id, fsid, clients, can_evict })
 }
 
 fn capabilities(names: Vec<String>) -> BTreeSet<String> {

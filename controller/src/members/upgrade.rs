@@ -50,7 +50,8 @@ fn raise(controller: &Controller, since: Option<Instant>) -> Option<Change> {
     // read the command that raises the version.
     let status = controller.raft.status();
     let mut members = status.voters.keys().chain(status.learners.keys());
-    members.all(|id| state.controllers.contains_key(id)).then_some(change)
+    let are_all_recorded = members.all(|id| state.controllers.contains_key(id));
+    if are_all_recorded { Some(change) } else { None }
 }
 
 /// Commits a change. If the commit fails, the change is computed and proposed again later.

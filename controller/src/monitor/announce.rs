@@ -23,9 +23,15 @@ const SLEEP_FACTOR: u32 = 50;
 /// longer than the interruption that a migration or a controller restart causes.
 const LOST_AFTER: Duration = Duration::from_secs(10);
 
-/// The VMs whose protection is not ready or is unknown, and for which no event has been raised yet. The value is true
-/// for "not ready" and false for "unknown", with the time at which that status was first seen.
-type Failing = BTreeMap<VmId, (bool, Instant)>;
+/// The VMs whose protection is not ready or is unknown, and for which no event has been raised yet.
+type Failing = BTreeMap<VmId, Failure>;
+
+struct Failure {
+    /// True if the protection is not ready, and false if its status is unknown.
+    is_certain: bool,
+    /// When that status was first seen.
+    since: Instant,
+}
 
 /// How long the status of a VM's protection may be unknown before an event reports that. It is longer than a new leader
 /// takes to test the readiness of every VM.
@@ -62,20 +68,26 @@ fn compare(
     protection: Protection,
     before: &Failing,
 ) -> (Failing, Option<ReadinessChange>) {
-    let (protections, now) = (Protections::new(controller), Instant::now());
-    let (mut lost, mut regained, mut ended) = (Vec::new(), Vec::new(), Vec::new());
+    let protections = Protections::new(controller);
+    let now = Instant::now();
+    let mut lost = Vec::new();
+    let mut regained = Vec::new();
+    let mut ended = Vec::new();
     let mut failing = Failing::new();
     scan::each_vm(controller, |state, vm, _, _| {
         let is_announced = state.readiness.announced.contains(&(vm.id, protection));
         match protections.status(state, vm, protection) {
             status @ (Status::NotReady(_) | Status::Unknown(_)) if !is_announced => {
                 let is_certain = matches!(status, Status::NotReady(_));
-                let earlier =
-                    before.get(&vm.id).filter(|(was_certain, _)| *was_certain == is_certain);
-                let since = earlier.map_or(now, |(_, since)| *since);
-                failing.insert(vm.id, (is_certain, since));
+                let since = match before.get(&vm.id) {
+                    Some(earlier) if earlier.is_certain == is_certain => earlier.since,
+                    _ => now,
+                };
+                failing.insert(vm.id, Failure { is_certain, since });
                 let delay = if is_certain { LOST_AFTER } else { unknown_max(state) };
-                lost.extend((now - since >= delay).then(|| (vm.id, status.detail().to_owned())));
+                if now - since >= delay {
+                    lost.push((vm.id, status.detail().to_owned()));
+                }
             }
             Status::Ready(_) if is_announced => regained.push(vm.id),
             Status::Off(_) if is_announced => ended.push(vm.id),
@@ -83,14 +95,16 @@ fn compare(
         }
     });
     let state = controller.state();
-    let announced = state.readiness.announced.iter().filter(|(_, it)| *it == protection);
-    ended.extend(announced.map(|(vm, _)| *vm).filter(|vm| !state.vms.contains_key(vm)));
+    for (vm, announced) in state.readiness.announced.iter() {
+        if *announced == protection && !state.vms.contains_key(vm) {
+            ended.push(*vm);
+        }
+    }
     lost.truncate(BATCH_MAX);
     regained.truncate(BATCH_MAX);
     ended.truncate(BATCH_MAX);
-    let has_changes = !(lost.is_empty() && regained.is_empty() && ended.is_empty());
-    (
-        failing,
-        has_changes.then_some(ReadinessChange::Announce { protection, lost, regained, ended }),
-    )
+    if lost.is_empty() && regained.is_empty() && ended.is_empty() {
+        return (failing, None);
+    }
+    (failing, Some(ReadinessChange::Announce { protection, lost, regained, ended }))
 }

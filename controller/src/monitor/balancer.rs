@@ -28,8 +28,8 @@ pub(super) async fn run_automatic(controller: &Controller) {
         tokio::time::sleep(Duration::from_millis(INTERVAL_MS)).await;
         controller.observed().loads.prune(controller.clock.now_ms());
         let is_on = controller.state().policy.balance;
-        if is_on && let Err(status) = run(controller).await {
-            tracing::warn!(error = status.message(), "cannot begin a migration for load balancing");
+        if is_on && let Err(error) = run(controller).await {
+            tracing::warn!(error = error.message(), "cannot begin a migration for load balancing");
         }
     }
 }

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bellwether_core::State;
-use bellwether_core::state::Event;
 use bellwether_core::tasks::cluster_task::AnyTask;
 use bellwether_proto::v1;
 use futures::stream;
@@ -46,7 +45,8 @@ pub fn watch(
 ) -> BoxStream<v1::ClusterChange> {
     // Ignore an event number that this cluster has not issued yet. The client got it from an earlier installation of
     // the cluster.
-    let after = (1..controller.state().next_event).contains(&after).then_some(after);
+    let is_issued = (1..controller.state().next_event).contains(&after);
+    let after = if is_issued { Some(after) } else { None };
     let confirmed_at = Instant::now();
     let watcher =
         Watcher { controller, caller, after, sent: None, has_running: false, confirmed_at };
@@ -96,14 +96,19 @@ impl Watcher {
     }
 
     fn events(&self, state: &State) -> Vec<v1::Event> {
-        let is_new = |event: &&Event| self.after.is_none_or(|after| event.seq > after);
-        let new = state.events.iter().rev().take_while(is_new);
-        let seen = new.filter(|event| scope::sees_event(&self.caller, state, event));
         let count_max = if self.after.is_some() { usize::MAX } else { FIRST_EVENTS };
         let viewer = Scope::viewing(&self.caller);
         let censor = viewer.censoring(state);
-        let describe = |event: &Event| censor.event(view::event(event));
-        let mut events: Vec<_> = seen.take(count_max).map(describe).collect();
+        let mut events = Vec::new();
+        for event in state.events.iter().rev() {
+            let is_old = self.after.is_some_and(|after| event.seq <= after);
+            if is_old || events.len() == count_max {
+                break;
+            }
+            if scope::sees_event(&self.caller, state, event) {
+                events.push(censor.event(view::event(event)));
+            }
+        }
         events.reverse();
         events
     }
@@ -118,12 +123,11 @@ impl Watcher {
         shown.sort_by_key(|task| std::cmp::Reverse(task.id()));
         let viewer = Scope::viewing(&self.caller);
         let censor = viewer.censoring(state);
-        let describe = |task| {
-            censor.task(v1::Task {
-                log: Vec::new(),
-                ..service::describe(&self.controller, state, task)
-            })
-        };
-        (shown.into_iter().map(describe).collect(), running as u64)
+        let mut tasks = Vec::new();
+        for task in shown {
+            let described = service::describe(&self.controller, state, task);
+            tasks.push(censor.task(v1::Task { log: Vec::new(), ..described }));
+        }
+        (tasks, running as u64)
     }
 }

@@ -76,7 +76,8 @@ impl Usage {
 
     fn space(&self, storage: &str, now_ms: u64) -> Option<v1::StorageSpace> {
         let (at_ms, space) = *self.space.lock().get(storage)?;
-        (now_ms.saturating_sub(at_ms) <= SPACE_AGE_MS_MAX).then_some(space)
+        let age_ms = now_ms.saturating_sub(at_ms);
+        if age_ms <= SPACE_AGE_MS_MAX { Some(space) } else { None }
     }
 }
 

@@ -55,9 +55,9 @@ async fn poll(controller: &Controller, node: NodeId) {
     match ask(controller, node).await {
         Ok(host) => record(controller, node, host),
         // An agent of an earlier release does not implement this RPC.
-        Err(status) if status.kind() == ErrorKind::Unsupported => {}
-        Err(status) => {
-            tracing::debug!(node_id = node.0, error = status.message(), "cannot read the counters");
+        Err(error) if error.kind() == ErrorKind::Unsupported => {}
+        Err(error) => {
+            tracing::debug!(node_id = node.0, error = error.message(), "cannot read the counters");
         }
     }
 }

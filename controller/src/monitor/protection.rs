@@ -73,7 +73,10 @@ impl<'a> Protections<'a> {
 
     fn failover(&self, state: &State, vm: &Vm) -> Status {
         let host = vm.runs_on().and_then(|node| self.hosts.get(&node)).copied().unwrap_or_default();
-        let on_ceph = vm.runs_on().filter(|_| state.uses_ceph(vm));
+        let on_ceph = match vm.runs_on() {
+            Some(node) if state.uses_ceph(vm) => Some(node),
+            _ => None,
+        };
         let survey = self.controller.part::<Readiness>().survey.lock();
         let status = survey.status(state, vm, host, self.now_ms);
         if status.is_ready()
@@ -153,7 +156,7 @@ impl<'a> Protections<'a> {
     }
 }
 
-fn describe_replica((id, vm, replication): (VmId, String, Status)) -> v1::VmProtection {
+fn describe_replica(id: VmId, vm: String, replication: Status) -> v1::VmProtection {
     let elsewhere = || Status::Off("the other site owns it".into());
     let [failover, backup, replication] = [elsewhere(), elsewhere(), replication].map(|it| {
         Some(v1::ProtectionStatus { state: it.as_str().into(), detail: it.detail().into() })
@@ -212,7 +215,9 @@ async fn describe_all(
         let mut all = Vec::new();
         let mut replicas = Vec::new();
         if scope.has(permission(Protection::Replication), "") {
-            replicas.extend(protections.replicas().into_iter().map(describe_replica));
+            for (id, name, replication) in protections.replicas() {
+                replicas.push(describe_replica(id, name, replication));
+            }
         }
         for name in &request.vms {
             let state = controller.state();
@@ -224,9 +229,9 @@ async fn describe_all(
         }
         if request.vms.is_empty() {
             scan::each_vm(&controller, |state, vm, _, _| {
-                all.extend(
-                    scope.sees(&vm.profile.pool).then(|| protections.describe(&scope, state, vm)),
-                );
+                if scope.sees(&vm.profile.pool) {
+                    all.push(protections.describe(&scope, state, vm));
+                }
             });
             all.extend(replicas);
         }

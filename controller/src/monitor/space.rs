@@ -17,10 +17,10 @@ pub async fn watch_space(controller: Arc<Controller>) {
         tokio::time::sleep(SPACE_INTERVAL).await;
         let names = Vec::from_iter(controller.state().storages().into_keys());
         for name in names {
-            if let Err(status) = note_space(&controller, &name).await {
+            if let Err(error) = note_space(&controller, &name).await {
                 tracing::debug!(
                     storage = name,
-                    error = status.message(),
+                    error = error.message(),
                     "cannot read the free space"
                 );
             }

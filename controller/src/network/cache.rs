@@ -22,11 +22,18 @@ pub enum Freshness {
     For(VmId, NodeId),
 }
 
+/// The position of an entry in the Raft log. Positions are ordered by term first.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct LogPosition {
+    pub term: u64,
+    pub index: u64,
+}
+
 /// The cluster's network configuration, and the parts of the state from which it was computed.
 #[derive(Default)]
 pub struct Computed {
     /// The Raft term and log index of the state from which the configuration was computed.
-    pub at: (u64, u64),
+    pub at: LogPosition,
     /// The configuration. It stays the same `Arc` for as long as its contents do not change.
     pub desired: Arc<Desired>,
     networks: BTreeMap<String, Network>,
@@ -44,7 +51,10 @@ struct VmPart {
 
 impl VmPart {
     fn of(state: &State, vm: &Vm) -> Option<Self> {
-        vm.profile.uses_networks().then(|| Self {
+        if !vm.profile.uses_networks() {
+            return None;
+        }
+        Some(Self {
             name: vm.spec.name.clone(),
             attachments: vm.profile.attachments.clone(),
             filters: filters(state, vm),
@@ -55,13 +65,13 @@ impl VmPart {
 impl Computed {
     /// Recomputes the nodes' network configuration from `state`, unless the cached one satisfies `freshness`. `at` is
     /// the Raft term and log index of `state`.
-    pub fn refresh(&mut self, state: &State, at: (u64, u64), freshness: Freshness) {
+    pub fn refresh(&mut self, state: &State, at: LogPosition, freshness: Freshness) {
         let will_do = match freshness {
             Freshness::Current => false,
             Freshness::Cached => true,
             Freshness::For(vm, node) => self.covers(state, vm, node),
         };
-        if at <= self.at || (will_do && at.0 == self.at.0) {
+        if at <= self.at || (will_do && at.term == self.at.term) {
             return;
         }
         let part = |vm: &Vm| Some((vm.id, VmPart::of(state, vm)?));
@@ -107,9 +117,13 @@ mod tests {
         state.nodes.insert(NODE, Node::joining(NODE, "n1".into(), "10.0.0.1".into(), 7410));
         quarantine(&mut state, &[]);
         let mut computed = Computed::default();
-        computed.refresh(&state, (1, 1), Freshness::Cached);
+        computed.refresh(&state, at(1, 1), Freshness::Cached);
         assert_eq!(computed.desired.filters.len(), 1);
         (state, computed)
+    }
+
+    fn at(term: u64, index: u64) -> LogPosition {
+        LogPosition { term, index }
     }
 
     fn quarantine(state: &mut State, allow: &[&str]) {
@@ -120,13 +134,13 @@ mod tests {
     #[test]
     fn a_start_after_unrelated_commits_examines_no_other_vm() {
         let (state, mut computed) = computed();
-        computed.refresh(&state, (1, 2), START);
-        computed.refresh(&state, (1, 3), Freshness::Cached);
-        assert_eq!(computed.at, (1, 1));
-        computed.refresh(&state, (1, 3), Freshness::Current);
-        assert_eq!(computed.at, (1, 3));
-        computed.refresh(&state, (2, 4), START);
-        assert_eq!(computed.at, (2, 4));
+        computed.refresh(&state, at(1, 2), START);
+        computed.refresh(&state, at(1, 3), Freshness::Cached);
+        assert_eq!(computed.at, at(1, 1));
+        computed.refresh(&state, at(1, 3), Freshness::Current);
+        assert_eq!(computed.at, at(1, 3));
+        computed.refresh(&state, at(2, 4), START);
+        assert_eq!(computed.at, at(2, 4));
     }
 
     #[test]
@@ -150,17 +164,17 @@ mod tests {
     fn a_start_gets_the_current_rules_networks_and_node_address() {
         let (mut state, mut computed) = computed();
         quarantine(&mut state, &["10.1.0.0/16"]);
-        computed.refresh(&state, (1, 2), START);
+        computed.refresh(&state, at(1, 2), START);
         assert_eq!(computed.desired.filters[0].allow, ["10.1.0.0/16"]);
 
         let overlay = Overlay::new(false, "10.2.0.0/24".parse().unwrap(), None, 1_450).ok();
         let network = Network { bridge: "lan".into(), overlay, ..Default::default() };
         state.catalog.networks.insert("lan".into(), network);
-        computed.refresh(&state, (1, 3), START);
+        computed.refresh(&state, at(1, 3), START);
         assert_eq!(computed.desired.overlays.len(), 1);
 
         state.nodes.get_mut(&NODE).unwrap().address = "10.0.0.2".into();
-        computed.refresh(&state, (1, 4), START);
+        computed.refresh(&state, at(1, 4), START);
         assert_eq!(computed.desired.nodes[&NODE], "10.0.0.2");
     }
 }

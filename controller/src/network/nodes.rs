@@ -16,7 +16,7 @@ use bellwether_types::{BootId, NodeId};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::cache::{Computed, Freshness};
+use super::cache::{Computed, Freshness, LogPosition};
 use crate::base::agents::within;
 use crate::base::controller::Controller;
 use crate::base::error::Error;
@@ -59,8 +59,11 @@ pub struct NetworkCache {
 
 impl NetworkCache {
     /// The configuration, with the term and the index of the log entry that it is based on.
-    fn desired(&self, view: &StateView, freshness: Freshness) -> (Arc<Desired>, (u64, u64)) {
-        let at = view.last_applied.map_or((0, 0), |at| (at.term, at.index));
+    fn desired(&self, view: &StateView, freshness: Freshness) -> (Arc<Desired>, LogPosition) {
+        let at = match view.last_applied {
+            Some(last) => LogPosition { term: last.term, index: last.index },
+            None => LogPosition::default(),
+        };
         let mut computed = self.computed.lock();
         computed.refresh(&view.state, at, freshness);
         (Arc::clone(&computed.desired), computed.at)
@@ -119,8 +122,8 @@ pub fn managers(state: &State) -> impl Iterator<Item = &Node> {
 
 /// Sends a node its network configuration, unless the node already has that version. Returns the node's status.
 async fn configure(controller: &Controller, id: NodeId, freshness: Freshness) -> v1::NetworkStatus {
-    let status = send(controller, id, freshness).await.unwrap_or_else(|status| v1::NetworkStatus {
-        problem: format!("cannot configure its networks: {}", status.message()),
+    let status = send(controller, id, freshness).await.unwrap_or_else(|error| v1::NetworkStatus {
+        problem: format!("cannot configure its networks: {}", error.message()),
         unfiltered: true,
         ..Default::default()
     });
@@ -146,7 +149,8 @@ async fn send(
         let view = controller.raft.view();
         let node =
             view.state.nodes.get(&id).ok_or_else(|| Error::not_found("the node was removed"))?;
-        let (desired, (term, index)) = controller.part::<NetworkCache>().desired(&view, freshness);
+        let (desired, LogPosition { term, index }) =
+            controller.part::<NetworkCache>().desired(&view, freshness);
         if let Some(sent) =
             sent.as_ref().filter(|sent| sent.is_current(node, &desired, lease(controller)))
         {
@@ -177,8 +181,16 @@ pub async fn configure_all(controller: &Controller) {
     futures::future::join_all(all).await;
 }
 
+/// The node would run a VM without the VM's firewall rules.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot apply the VM's firewall rules: {problem}")]
+pub struct Unfiltered {
+    /// The problem that the node has reported.
+    problem: String,
+}
+
 /// Sets a node up for a VM that is about to get NICs there. Fails if the VM would run without its firewall.
-pub async fn prepare_for(controller: &Controller, node: NodeId, vm: &Vm) -> Result<(), String> {
+pub async fn prepare_for(controller: &Controller, node: NodeId, vm: &Vm) -> Result<(), Unfiltered> {
     if !controller.state().needs_networks(vm) {
         return Ok(());
     }
@@ -191,7 +203,7 @@ pub async fn confirm_for(
     controller: &Controller,
     node: NodeId,
     vm: &Vm,
-) -> Result<Result<(), String>, Error> {
+) -> Result<Result<(), Unfiltered>, Error> {
     if filters(&controller.state(), vm).is_empty() {
         return Ok(Ok(()));
     }
@@ -207,12 +219,13 @@ pub fn check_last_status(
     vm: &Vm,
 ) -> Result<(), String> {
     let known = controller.inventory.lock();
-    known.networks.get(&node).map_or(Ok(()), |status| check_filtered(state, vm, status))
+    let Some(status) = known.networks.get(&node) else { return Ok(()) };
+    check_filtered(state, vm, status).map_err(|error| error.to_string())
 }
 
-fn check_filtered(state: &State, vm: &Vm, status: &v1::NetworkStatus) -> Result<(), String> {
+fn check_filtered(state: &State, vm: &Vm, status: &v1::NetworkStatus) -> Result<(), Unfiltered> {
     if status.unfiltered && !filters(state, vm).is_empty() {
-        return Err(format!("cannot apply the VM's firewall rules: {}", status.problem));
+        return Err(Unfiltered { problem: status.problem.clone() });
     }
     Ok(())
 }

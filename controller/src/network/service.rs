@@ -78,9 +78,10 @@ fn describe_network(
     name: &str,
     members: &Members,
 ) -> Result<v1::Network, Error> {
-    let network = state.catalog.networks.get(name);
-    let network = network.filter(|_| scope.sees_network(state, name));
-    let network = network.ok_or_else(|| refusal(no_network(name)))?;
+    let network = match state.catalog.networks.get(name) {
+        Some(network) if scope.sees_network(state, name) => network,
+        _ => return Err(refusal(no_network(name))),
+    };
     let nodes = state.compute_nodes().filter(|node| node.is_online() && scope.sees_nodes());
     let mut problems = network_problems(controller, nodes.clone());
     if network.overlay.as_ref().is_some_and(|it| it.filters_addresses) {
@@ -117,7 +118,7 @@ fn network_problems<'a>(
             }
             (true, true) => known.networks.get(&node.id).map_or("", |status| &status.problem),
         };
-        (!problem.is_empty()).then(|| format!("{}: {problem}", node.name))
+        if problem.is_empty() { None } else { Some(format!("{}: {problem}", node.name)) }
     };
     nodes.filter_map(problem).collect()
 }
@@ -302,8 +303,8 @@ pub async fn quarantine_vm(
     request: v1::QuarantineRequest,
     by: String,
 ) -> Result<v1::Done, Error> {
-    let quarantine =
-        Some(Quarantine { allow: parse_all(&request.allow)? }).filter(|_| !request.release);
+    let allow = parse_all(&request.allow)?;
+    let quarantine = if request.release { None } else { Some(Quarantine { allow }) };
     filter_vm(
         controller,
         &requester.scope,
@@ -376,7 +377,7 @@ fn add_member(members: &mut Members, vm: &Vm) {
 }
 
 fn view(scope: &Scope, state: &State, overlay: &Overlay) -> v1::Network {
-    let gateway = overlay.gateway.filter(|_| scope.sees_nodes());
+    let gateway = if scope.sees_nodes() { overlay.gateway } else { None };
     let is_seen = |forward: &&PortForward| {
         state.vms.get(&forward.vm).is_some_and(|vm| scope.sees(&vm.profile.pool))
     };

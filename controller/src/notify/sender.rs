@@ -70,7 +70,10 @@ impl Batch {
             target.waiting(state).take(BATCH_EVENTS_MAX).map(view::event).collect();
         let cursor = events.last().map_or(target.delivery.cursor, |event| event.seq);
         let dropped = target.delivery.dropped.saturating_sub(target.delivery.dropped_reported);
-        (!events.is_empty() || dropped > 0).then(|| Self {
+        if events.is_empty() && dropped == 0 {
+            return None;
+        }
+        Some(Self {
             notice: Notice { events, dropped, ..empty_notice(state) },
             receipt: NotificationChange::Delivered {
                 name: name.to_owned(),

@@ -108,8 +108,9 @@ impl Restore {
         let contents =
             file::open(&key, &read(&path).with_context(unusable)?).with_context(unusable)?;
         let (api, raft, join) = (self.api_port, self.raft_port, self.join_port);
-        let place = (self.name, self.address, Ports { api, raft, join, ..Ports::default() });
-        let plan = Plan::of_backup(&self.common.data_dir, contents, place)?;
+        let ports = Ports { api, raft, join, ..Ports::default() };
+        let plan =
+            Plan::of_backup(&self.common.data_dir, contents, self.name, self.address, ports)?;
         writeln!(std::io::stderr(), "Backup:       {}", Escaped(path.display()))?;
         self.common.confirm_and_carry_out(plan)
     }

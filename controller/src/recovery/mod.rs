@@ -51,22 +51,29 @@ pub fn status(state: &State) -> v1::ClusterRecoveryStatus {
     }
 }
 
+/// Why the cluster's configuration has no recent backup.
+#[derive(Debug, thiserror::Error)]
+pub enum BackupWarning {
+    #[error("the configuration is not backed up; create a key with `bell cluster recovery-key`")]
+    NoKey,
+    #[error("the last configuration backup failed: {error}")]
+    Failed { error: String },
+    #[error("the last configuration backup is {hours} hours old; run `bell cluster backup`")]
+    TooOld { hours: u64 },
+}
+
 /// Checks the configuration backups for `bell cluster validate`. Returns a success message, or a warning as the error.
-pub fn check_backups(state: &State, now_ms: u64) -> Result<String, String> {
+pub fn check_backups(state: &State, now_ms: u64) -> Result<String, BackupWarning> {
     let recovery = &state.recovery;
     let age_ms = now_ms.saturating_sub(recovery.backup_at);
     if recovery.key.is_none() {
-        Err("the configuration is not backed up; create a key with `bell cluster recovery-key`"
-            .into())
+        Err(BackupWarning::NoKey)
     } else if let Some(error) = &recovery.backup_error {
-        Err(format!("the last configuration backup failed: {error}"))
+        Err(BackupWarning::Failed { error: error.clone() })
     } else if recovery.backup_at == 0 {
         Ok("the first backup under the recovery key is about to be written".into())
     } else if age_ms > 2 * backups::INTERVAL_MS_MAX {
-        let hours = age_ms / 3_600_000;
-        Err(format!(
-            "the last configuration backup is {hours} hours old; run `bell cluster backup`"
-        ))
+        Err(BackupWarning::TooOld { hours: age_ms / 3_600_000 })
     } else {
         Ok("the configuration is backed up to the shared storage".into())
     }

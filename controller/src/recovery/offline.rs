@@ -101,7 +101,9 @@ impl Plan {
     pub fn of_backup(
         data_dir: &Path,
         contents: Contents,
-        (name, address, ports): (String, IpAddr, Ports),
+        name: String,
+        address: IpAddr,
+        ports: Ports,
     ) -> anyhow::Result<Self> {
         check_data_dir_free(data_dir)?;
         let state = bellwether_raft::unpack_state(&contents.state).context("read the backup")?;

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bellwether_core::State;
 use bellwether_proto::v1::RaftEnvelope;
 use bellwether_proto::v1::raft_client::RaftClient;
 use bellwether_proto::{RECOVERY_TERM_KEY, recovery_term};
@@ -14,6 +15,7 @@ use bellwether_raft::ControllerNode;
 use futures::future::join_all;
 use tokio::time::{sleep, timeout};
 use tonic::metadata::MetadataValue;
+use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
 use crate::base::controller::Controller;
@@ -71,14 +73,18 @@ pub async fn watch(controller: &Controller) {
         };
         // Probe the silent peers with an empty pre-vote. A peer that knows of this controller's removal refuses the
         // call, and on any other peer it has no effect.
-        let calls: Vec<_> = peers
-            .iter_mut()
-            .filter(|(id, _)| !is_in_touch(id))
-            .map(|(_, (_, peer))| timeout(INTERVAL, peer.pre_vote(RaftEnvelope::default())))
-            .collect();
-        let mut refusals = join_all(calls).await.into_iter().flatten().filter_map(Result::err);
-        if refusals.any(|it| is_refusal(&it)) {
-            return mark(&controller.data_dir);
+        let mut calls = Vec::new();
+        for (id, (_, peer)) in &mut peers {
+            if !is_in_touch(id) {
+                calls.push(timeout(INTERVAL, peer.pre_vote(RaftEnvelope::default())));
+            }
+        }
+        for reply in join_all(calls).await {
+            if let Ok(Err(status)) = reply
+                && is_refusal(&status)
+            {
+                return mark(&controller.data_dir);
+            }
         }
         if is_marked(&controller.data_dir) {
             return;
@@ -104,21 +110,11 @@ pub fn check_for_notice(controller: &Controller, request: &Request<()>) {
 /// nodes dead and fence them.
 pub async fn notify_lost(controller: Arc<Controller>) {
     loop {
-        let (term, pause, lost): (_, _, Vec<_>) = {
+        let (term, pause, lost) = {
             let state = controller.state();
             let age_ms = controller.clock.now_ms().saturating_sub(state.recovery.began_at);
             let Some(pause) = pause_between_calls(age_ms) else { break };
-            let is_reused = |node: &ControllerNode| {
-                let mut members = state.controllers.values();
-                members.any(|it| it.address == node.address && it.ports.raft == node.raft_port)
-            };
-            let lost = state.recovery.lost.iter().filter_map(|(id, address)| {
-                let address: SocketAddr = address.parse().ok()?;
-                let (address, raft_port) = (address.ip().to_string(), address.port());
-                let node = ControllerNode { address, raft_port, ..ControllerNode::default() };
-                (!is_reused(&node)).then(|| controller.links.raft(*id, &node).ok()).flatten()
-            });
-            (state.recovery.term, pause, lost.collect())
+            (state.recovery.term, pause, channels_to_lost(&controller, &state))
         };
         let tell = |channel| async move {
             let request = with_term(Request::new(RaftEnvelope::default()), term);
@@ -128,6 +124,27 @@ pub async fn notify_lost(controller: Arc<Controller>) {
         sleep(pause).await;
     }
     std::future::pending().await
+}
+
+/// Connections to the lost controllers, except those whose address and port a present controller uses.
+fn channels_to_lost(controller: &Controller, state: &State) -> Vec<Channel> {
+    let mut channels = Vec::new();
+    for (id, address) in &state.recovery.lost {
+        let Ok(address) = address.parse::<SocketAddr>() else { continue };
+        let node = ControllerNode {
+            address: address.ip().to_string(),
+            raft_port: address.port(),
+            ..ControllerNode::default()
+        };
+        let is_reused = state
+            .controllers
+            .values()
+            .any(|member| member.address == node.address && member.ports.raft == node.raft_port);
+        if !is_reused && let Ok(channel) = controller.links.raft(*id, &node) {
+            channels.push(channel);
+        }
+    }
+    channels
 }
 
 /// The pause between calls to the lost controllers. It grows with the time since the recovery. After a long time the

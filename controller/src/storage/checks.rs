@@ -41,8 +41,12 @@ pub struct StorageChecks {
 
 impl StorageChecks {
     pub fn new(controller: &Arc<Controller>) -> Self {
-        let (controller, tried) = (Arc::clone(controller), BTreeMap::new());
-        Self { controller, tried, running: None, probes: JoinSet::new() }
+        Self {
+            controller: Arc::clone(controller),
+            tried: BTreeMap::new(),
+            running: None,
+            probes: JoinSet::new(),
+        }
     }
 
     /// Starts probing a node's mount of the shared storage, if a probe is due and none is running. Does not block.
@@ -53,10 +57,13 @@ impl StorageChecks {
         }
         let now = self.controller.clock.now_ms();
         let state = self.controller.state();
-        let Some((boot_id, holder, readers)) = due(&state, &self.tried, now) else { return };
+        let Some(DueProbe { boot_id, holder, readers }) = due(&state, &self.tried, now) else {
+            return;
+        };
         self.tried.retain(|(node, _), _| *node != holder.id);
         self.tried.insert((holder.id, boot_id), now);
-        let (holder, storage) = (holder.clone(), storage(&state));
+        let holder = holder.clone();
+        let storage = storage(&state);
         let readers: Vec<Node> = readers.into_iter().cloned().collect();
         let controller = Arc::clone(&self.controller);
         let probe =
@@ -65,17 +72,25 @@ impl StorageChecks {
     }
 }
 
-/// Picks a node whose mount of the shared storage has not passed the probe since the node booted. Also returns the
-/// other nodes to probe it from.
+struct DueProbe<'a> {
+    boot_id: BootId,
+    /// The node whose mount is probed.
+    holder: &'a Node,
+    /// The other nodes to probe it from.
+    readers: Vec<&'a Node>,
+}
+
+fn has_passed(node: &Node) -> bool {
+    let Some(access) = &node.access else { return false };
+    matches!(access.trial, Some(Ok(_)))
+}
+
+/// Picks a node whose mount of the shared storage has not passed the probe since the node booted.
 fn due<'a>(
     state: &'a State,
     tried: &BTreeMap<(NodeId, BootId), u64>,
     now: u64,
-) -> Option<(BootId, &'a Node, Vec<&'a Node>)> {
-    let has_passed = |node: &Node| {
-        let access = node.access.as_ref();
-        access.and_then(|access| access.trial.as_ref()).is_some_and(Result::is_ok)
-    };
+) -> Option<DueProbe<'a>> {
     // An agent mounts managed Ceph only after it has registered.
     let is_mounted = |node: &Node| !state.is_default_on_ceph() || state.has_ceph(node.id);
     let online = || state.nodes.values().filter(|node| node.is_online() && is_mounted(node));
@@ -89,7 +104,10 @@ fn due<'a>(
     let mut readers: Vec<&Node> = online().filter(|node| node.id != holder.id).collect();
     readers.sort_by_key(|node| !has_passed(node));
     readers.truncate(READERS_MAX);
-    (!readers.is_empty()).then_some((holder.boot_id?, holder, readers))
+    if readers.is_empty() {
+        return None;
+    }
+    Some(DueProbe { boot_id: holder.boot_id?, holder, readers })
 }
 
 async fn check_node(
@@ -146,7 +164,7 @@ mod tests {
         let mut now = 1_000_000;
         let mut next = || {
             now += RETRY_INTERVAL_MS + 1_000;
-            let (boot_id, node, _) = due(&state, &tried, now).unwrap();
+            let DueProbe { boot_id, holder: node, .. } = due(&state, &tried, now).unwrap();
             tried.insert((node.id, boot_id), now);
             node.id.0
         };

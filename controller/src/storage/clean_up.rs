@@ -25,8 +25,8 @@ pub async fn clean_up(controller: Arc<Controller>) {
                 VolumeState::Deleting => files::remove_file(&controller, &path).await,
                 _ => files::delete_volume(&controller, &path).await,
             };
-            if let Err(status) = cleaned {
-                tracing::warn!(path, error = status.message(), "cannot remove a volume");
+            if let Err(error) = cleaned {
+                tracing::warn!(path, error = error.message(), "cannot remove a volume");
                 delay = CLEANUP_RETRY_DELAY;
             }
         }

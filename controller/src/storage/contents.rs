@@ -113,7 +113,7 @@ async fn list(controller: &Controller, storage: &Storage) -> Result<Listing, Err
     });
     let listed = timeout(LIST_TIMEOUT, listed).await;
     let listed = listed.map_err(|_| Error::unavailable("it does not answer"))?;
-    let listed = listed.map_err(|status| explain(status, &failures.lock()))?;
+    let listed = listed.map_err(|error| explain(error, &failures.lock()))?;
     let mut files = BTreeMap::new();
     for v1::SurveyedFile { path, bytes, is_incomplete } in listed.files {
         files.insert(path, FoundFile { bytes, is_incomplete });

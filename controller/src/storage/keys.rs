@@ -92,13 +92,15 @@ pub async fn rewrap_keys(controller: Arc<Controller>) {
             let state = controller.state();
             (state.recovery.former_keys.clone(), state.storages())
         };
-        for (name, storage) in storages.iter().filter(|_| !former.is_empty()) {
-            if let Err(status) = rewrap(&controller, storage).await {
-                tracing::warn!(
-                    storage = name,
-                    error = status.message(),
-                    "cannot rewrap the disk keys yet"
-                );
+        if !former.is_empty() {
+            for (name, storage) in &storages {
+                if let Err(error) = rewrap(&controller, storage).await {
+                    tracing::warn!(
+                        storage = name,
+                        error = error.message(),
+                        "cannot rewrap the disk keys yet"
+                    );
+                }
             }
         }
         let replaced = states.wait_for(|view| view.state.recovery.former_keys != former);
@@ -158,7 +160,7 @@ async fn check_disk_keys(
     for (name, listed) in storages.keys().zip(lists) {
         match listed {
             Ok((_, files)) => report.files.extend(files.into_iter().map(check)),
-            Err(status) => report.problems.push(format!("storage {name}: {}", status.message())),
+            Err(error) => report.problems.push(format!("storage {name}: {}", error.message())),
         }
     }
     let state = controller.state();

@@ -88,21 +88,21 @@ async fn copy_default_storage(
     }
     let since_event = match copy_files(controller, task, &to, &copy).await {
         Ok(since_event) => since_event,
-        Err(status) => {
+        Err(error) => {
             discard_copy(controller, &to, copy).await;
-            return Err(status);
+            return Err(error);
         }
     };
     failpoint::hold("storage.copied").await;
     let moved = Change::Catalog(CatalogChange::MoveDefaultStorage { to: to.clone(), since_event });
     match task.try_commit(Step::result(v1::WorkProgress::default()), moved).await {
         Ok(_) => {}
-        Err(StepError::Rejected(status)) => {
+        Err(StepError::Rejected(error)) => {
             discard_copy(controller, &to, copy).await;
-            return Err(status);
+            return Err(error);
         }
         // The copy may become the storage, so it must stay.
-        Err(StepError::OutcomeUnknown(status)) => return Err(status),
+        Err(StepError::OutcomeUnknown(error)) => return Err(error),
     }
     if !copy.key.is_empty()
         && let Ok(mut worker) = first_worker(controller)

@@ -166,7 +166,8 @@ impl NewVolumes {
         (volume, keying): (Volume, Keying),
         vm: Option<&Spec>,
     ) -> Result<Target, Error> {
-        let (controller, kind) = (Arc::clone(&self.controller), volume.kind);
+        let controller = Arc::clone(&self.controller);
+        let kind = volume.kind;
         let file_name = |storage: &str| {
             let plural = if kind == VolumeKind::Nvram { "" } else { "s" };
             let extension = if kind == VolumeKind::Export { "ova" } else { "raw" };
@@ -265,7 +266,9 @@ impl NewVolumes {
         let started = worker.client.clone().create_file(request).await;
         let last = follow_copy(self.task.as_deref(), step, &worker, started).await?;
         self.finished.insert(path.clone(), last.total_bytes);
-        if let Some(unfilled) = self.on_demand.as_mut().filter(|_| last.incomplete) {
+        if let Some(unfilled) = &mut self.on_demand
+            && last.incomplete
+        {
             unfilled.insert(path.clone(), source.into());
         }
         Ok(path)
@@ -285,7 +288,10 @@ impl NewVolumes {
 
     /// Returns `result` unchanged. If it is an error, the volumes that are not complete are removed first.
     pub async fn settle<T>(self, result: Result<T, Error>) -> Result<T, Error> {
-        for (path, _hold) in self.added.iter().filter(|_| result.is_err()) {
+        if result.is_ok() {
+            return result;
+        }
+        for (path, _hold) in &self.added {
             let state = self.controller.state().catalog.volumes.get(path).map(|it| it.state);
             if state.is_some_and(|state| state != VolumeState::Ready) {
                 let _left_to_the_leader = files::delete_volume(&self.controller, path).await;

@@ -67,7 +67,11 @@ pub async fn run(
 impl Probe<'_> {
     async fn hold_and_read(&self, request: &v1::TrialRequest) -> Result<ProbeReport, Fault> {
         let Self { holder, reader, .. } = self;
-        let mut agent = self.controller.links.agent(holder).map_err(Fault::Unfinished)?;
+        let mut agent = self
+            .controller
+            .links
+            .agent(holder)
+            .map_err(|error| Fault::Unfinished(error.to_string()))?;
         let by = |node: &Node| {
             let name = node.name.clone();
             move |error: Error| Fault::Unfinished(format!("{name}: {}", error_text(&error)))

@@ -99,10 +99,10 @@ pub async fn keep_current(controller: Arc<Controller>) {
         let is_current = last == Some(wanted(&controller.state(), None));
         if (!is_current || Instant::now() >= refresh_at) && is_supported(&controller.state()) {
             let written = write(&controller, None).await;
-            if let Err(status) = &written
+            if let Err(error) = &written
                 && !has_failed
             {
-                let error = status.message();
+                let error = error.message();
                 tracing::warn!(error, "cannot record the witnesses and reverts on the storage");
             }
             has_failed = written.is_err();

@@ -69,7 +69,7 @@ pub async fn checked_storage(
     let space = super::ceph::limit_space(controller, &storage.path, space);
     let checks = nodes.iter().zip(answers).map(|(node, answer)| v1::StorageCheck {
         node: node.name.clone(),
-        problem: answer.err().map(|status| status.message().into()).unwrap_or_default(),
+        problem: answer.err().map(|error| error.message().into()).unwrap_or_default(),
     });
     let state = controller.state();
     let volumes = state.catalog.volumes.values().filter(|volume| volume.storage == name);
@@ -113,13 +113,13 @@ pub async fn add_storage(
     let found = survey_new_storage(controller, &name, &storage).await?;
     files::change(controller, CatalogChange::AddStorage { name, storage }).await?;
     if let Some(contents) = found {
-        adopt_storage(controller, &contents).await.map_err(|status| {
+        adopt_storage(controller, &contents).await.map_err(|error| {
             let text = format!(
                 "the storage was added, but its files may not be adopted: {}; if `bell disk list` lacks them, \
                  remove the storage and add it again",
-                status.message()
+                error.message()
             );
-            Error::new(status.kind(), text)
+            Error::new(error.kind(), text)
         })?;
     }
     Ok(checked)

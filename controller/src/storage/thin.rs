@@ -35,7 +35,8 @@ struct Seen(Mutex<BTreeMap<String, v1::ThinCopyStatus>>);
 /// The disk's storage, and a request about its copy.
 fn prepare(
     controller: &Controller,
-    (disk, copy): (&str, &str),
+    disk: &str,
+    copy: &str,
 ) -> Result<(Storage, v1::ThinCopyRequest), Error> {
     let state = controller.state();
     let storage = Some(storage_ref(&state.storage(DEFAULT_STORAGE).map_err(refusal)?));
@@ -56,6 +57,7 @@ pub async fn change(
     verb: Verb,
     files: (&str, &str),
 ) -> Result<u64, Error> {
+    let (disk, copy) = files;
     let step = match verb {
         Verb::Take => "taking the checkpoint",
         Verb::Verify => "verifying the checkpoint",
@@ -63,7 +65,7 @@ pub async fn change(
         Verb::MakeFull | Verb::MakeFullOrInvalid => "making thin checkpoints full",
     };
     let attempt = || async {
-        let (storage, request) = prepare(controller, files)?;
+        let (storage, request) = prepare(controller, disk, copy)?;
         let mut worker = Worker::find(controller, &storage, Some(&vm.spec)).await?;
         // A later leader may have finished this work, and the VM may have run since.
         crate::base::commit::confirm(controller)
@@ -124,7 +126,7 @@ pub async fn refresh(controller: &Controller, vm: &Vm) -> Result<(), Error> {
     let (copies, mut reasons) = (controller.state().thin_copies(vm), BTreeMap::new());
     let mut inspectors = BTreeMap::new();
     for copy in copies {
-        let (storage, request) = prepare(controller, (&copy.disk, &copy.path))?;
+        let (storage, request) = prepare(controller, &copy.disk, &copy.path)?;
         let worker = match inspectors.entry(storage.path.clone()) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(new) => new.insert(inspector(controller, &storage, vm).await?),
@@ -154,8 +156,8 @@ pub async fn watch(controller: Arc<Controller>) {
         );
         controller.part::<Seen>().0.lock().retain(|path, _| paths.contains(path));
         let each = futures::stream::iter(vms).for_each_concurrent(VMS_AT_ONCE, |vm| async move {
-            if let Err(status) = refresh(controller, &vm).await {
-                tracing::debug!(vm_id = %vm.id, error = status.message(), "cannot inspect thin checkpoints");
+            if let Err(error) = refresh(controller, &vm).await {
+                tracing::debug!(vm_id = %vm.id, error = error.message(), "cannot inspect thin checkpoints");
             }
         });
         each.await;

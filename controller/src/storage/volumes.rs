@@ -106,7 +106,7 @@ pub async fn list_volumes(
             let state = controller.state();
             let volume = state.catalog.volumes.get(&path)?;
             let is_listed = volume.kind == kind && scope.sees_volume(&state, volume);
-            is_listed.then(|| view(scope, &state, &path, volume))
+            if is_listed { Some(view(scope, &state, &path, volume)) } else { None }
         };
         let mut volumes: Vec<_> = paths.into_iter().filter_map(describe).collect();
         volumes.sort_by(|a, b| a.name.cmp(&b.name));

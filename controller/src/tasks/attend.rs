@@ -73,7 +73,8 @@ impl Task {
     }
 
     fn publish_progress(&self) {
-        let (id, report) = (self.id(), self.progress.latest());
+        let id = self.id();
+        let report = self.progress.latest();
         let measures =
             [("disk_bytes".into(), report.bytes), ("disk_total_bytes".into(), report.total_bytes)];
         if id.0 != 0 {
@@ -90,24 +91,34 @@ impl Task {
         Some(format!("damaged backups were not copied: {count}; see `bell backup list`"))
     }
 
+    /// Why a task counts as failed although its work has returned a result.
+    fn failure_in(&self, result: &v1::TaskProgress) -> Option<String> {
+        if let Some(recovery) = &result.recovery
+            && let Some(report) = &recovery.report
+            && !report.error.is_empty()
+        {
+            return Some(report.error.clone());
+        }
+        if let Some(work) = &result.work
+            && let Some(failed) = work.checks.iter().find(|check| check.verdict == "failed")
+        {
+            return Some(format!("check {} {}: {}", failed.check, failed.node, failed.text));
+        }
+        self.uncopied(result)
+    }
+
     async fn record_end(&self, result: &Ended) {
-        let (outcome, stored) = match result {
-            Ok(message) => {
-                let report = message.recovery.as_ref().and_then(|it| it.report.as_ref());
-                let error = report.map(|it| it.error.clone()).filter(|it| !it.is_empty());
-                let mut checks = message.work.iter().flat_map(|it| &it.checks);
-                let failed = checks.find(|it| it.verdict == "failed");
-                let error = error
-                    .or(failed.map(|it| format!("check {} {}: {}", it.check, it.node, it.text)));
-                let error = error.or_else(|| self.uncopied(message));
-                (error.map_or(Ok(()), Err), shortened(message.clone()))
-            }
-            Err(status) => {
-                let error_code = status.kind().number();
-                (
-                    Err(status.message().to_owned()),
-                    v1::TaskProgress { error_code, ..Default::default() },
-                )
+        let outcome = match result {
+            Ok(message) => match self.failure_in(message) {
+                Some(failure) => Err(failure),
+                None => Ok(()),
+            },
+            Err(error) => Err(error.message().to_owned()),
+        };
+        let stored = match result {
+            Ok(message) => shortened(message.clone()),
+            Err(error) => {
+                v1::TaskProgress { error_code: error.kind().number(), ..Default::default() }
             }
         };
         self.end(outcome, stored.encode_to_vec()).await;

@@ -54,7 +54,7 @@ impl Running {
     /// Adds a running task's current progress to its description.
     pub fn describe(&self, task: &mut v1::Task) {
         let is_running = !task.operation.is_empty() && task.outcome == "running";
-        if let Some(own) = is_running.then(|| self.with_id(TaskId(task.id))).flatten() {
+        if is_running && let Some(own) = self.with_id(TaskId(task.id)) {
             task.activity = own.progress.latest().step;
         }
     }

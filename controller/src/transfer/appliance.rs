@@ -128,10 +128,14 @@ fn plan_appliance(
     warnings.extend(losses.into_iter().filter(|it| it.0).map(|it| it.1.to_owned()));
     notes.push(describe(&devices));
     // Without a new seed, the guest would keep its network configuration for the MAC addresses of the exported VM.
-    let cloud_init = machine.cloud_init.then(v1::CloudInit::default);
-    notes.extend(machine.cloud_init.then(|| {
-        "the guest uses cloud-init, and gets a new host name, new SSH host keys and DHCP".into()
-    }));
+    let mut cloud_init = None;
+    if machine.cloud_init {
+        cloud_init = Some(v1::CloudInit::default());
+        notes.push(
+            "the guest uses cloud-init, and gets a new host name, new SSH host keys and DHCP"
+                .into(),
+        );
+    }
     let buses =
         std::iter::repeat_n(devices.disk_bus, disk_count).chain(has_cd.then_some(DiskBus::Cdrom));
     let disk = |bus: DiskBus| v1::Disk {
@@ -264,13 +268,16 @@ fn bounded(sentences: &[String]) -> Vec<String> {
 /// exists.
 fn find_network(state: &State, name: &str) -> Result<Option<String>, Error> {
     let wanted = if name.is_empty() { DEFAULT_NETWORK } else { name };
-    match state.catalog.networks.contains_key(wanted) {
-        false if !name.is_empty() => Err(Error::not_found(format!(
-            "there is no network `{}`; see `bell network list`",
-            excerpt(name)
-        ))),
-        exists => Ok(exists.then(|| wanted.to_owned())),
+    if state.catalog.networks.contains_key(wanted) {
+        return Ok(Some(wanted.to_owned()));
     }
+    if name.is_empty() {
+        return Ok(None);
+    }
+    Err(Error::not_found(format!(
+        "there is no network `{}`; see `bell network list`",
+        excerpt(name)
+    )))
 }
 
 fn free_cd_name(state: &State, vm: &str) -> String {

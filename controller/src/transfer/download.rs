@@ -46,8 +46,15 @@ pub async fn download(
     let subject = format!("download of a disk of VM {}", vm.spec.name);
     let (pool, targets) = (vm.profile.pool, vec![Target::Vm(vm.id)]);
     let begin = Begin { subject, pool, targets, ..Begin::default() };
-    send_file(controller, requester, &path, (offset, version), begin, Some((&vm.spec, copied)))
-        .await
+    send_file(
+        controller,
+        requester,
+        &path,
+        ReadStart { offset, version },
+        begin,
+        Some((&vm.spec, copied)),
+    )
+    .await
 }
 
 pub async fn download_export(
@@ -77,7 +84,7 @@ pub async fn download_export(
         controller,
         requester,
         &path,
-        (offset, version),
+        ReadStart { offset, version },
         Begin { subject, pool, ..Begin::default() },
         None,
     )
@@ -93,17 +100,25 @@ pub(super) fn check_may_read(scope: &Scope, state: &State, path: &str) -> Result
     }
 }
 
+/// Where a download begins or continues.
+struct ReadStart {
+    offset: u64,
+    /// The version of the file that the client already has a part of.
+    version: String,
+}
+
 /// Streams a file to the client. The download of a VM's disk fails if the VM is started meanwhile.
 async fn send_file(
     controller: &Arc<Controller>,
     requester: &Requester,
     path: &str,
-    (offset, version): (u64, String),
+    start: ReadStart,
     begin: Begin,
     of_vm: Option<(&Spec, CopiedAt)>,
 ) -> Result<BoxStream<v1::DataFrame>, Error> {
     let (spec, copied) = of_vm.unzip();
     let (worker, file) = worker_for(controller, path, spec).await?;
+    let ReadStart { offset, version } = start;
     let request = v1::ReadFileRequest { file: Some(file.clone()), offset, version };
     let mut node = worker.client.clone();
     let mut reply = node.read_file_from(request).await.map_err(Error::from);
@@ -117,12 +132,11 @@ async fn send_file(
     let requester = requester.clone();
     // The spawned task ends when the client disconnects or the leadership ends, at the latest.
     tokio::spawn(async move {
-        let (task, mut last) =
-            (Task::new(&controller, &requester, Operation::Download, false), None);
+        let task = Task::new(&controller, &requester, Operation::Download, false);
+        let mut last = None;
         let relayed = task.run_inline(begin, async {
-            last = Some(
-                task.unless_cancelled(relay(&task, (&worker, source), copied, &client)).await?,
-            );
+            last =
+                Some(task.unless_cancelled(relay(&task, &worker, source, copied, &client)).await?);
             Ok(v1::WorkProgress::default())
         });
         // Send the last frame after the task has ended, so that the task does not block the client's next request.
@@ -136,7 +150,8 @@ async fn send_file(
 /// Sends the client every frame except the last, and returns the last frame unsent.
 async fn relay(
     task: &Arc<Task>,
-    (worker, mut source): (&Worker, Incoming<v1::DataFrame>),
+    worker: &Worker,
+    mut source: Incoming<v1::DataFrame>,
     copied: Option<CopiedAt>,
     client: &Frames,
 ) -> Result<v1::DataFrame, Error> {
@@ -147,7 +162,9 @@ async fn relay(
         };
         let frame =
             frame.ok_or_else(|| worker.failed(&Error::aborted("the download ended early")))?;
-        copied.map_or(Ok(()), |it| task.controller.state().check_unchanged(it)).map_err(refusal)?;
+        if let Some(copied) = copied {
+            task.controller.state().check_unchanged(copied).map_err(refusal)?;
+        }
         if frame.last {
             return Ok(frame);
         }

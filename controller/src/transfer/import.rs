@@ -168,7 +168,8 @@ impl Import<'_> {
             (false, _) => format!("import of {noun} {} from {}", excerpt(name), self.source),
         };
         let is_named_vm = product == Product::Vm && !name.is_empty();
-        let targets = Vec::from_iter(is_named_vm.then(|| work::Target::NewVm(name.clone())));
+        let targets =
+            if is_named_vm { vec![work::Target::NewVm(name.clone())] } else { Vec::new() };
         let pool = vm.as_ref().map(|it| it.pool.clone()).unwrap_or_default();
         self.task.begin(Begin { subject, pool, targets, request }).await
     }

@@ -24,13 +24,15 @@ pub fn can_convert(state: &State) -> bool {
 }
 
 pub(super) fn require_conversions(controller: &Controller) -> Result<(), Error> {
-    let (support, state) = (controller.support(None), controller.state());
+    let support = controller.support(None);
+    let state = controller.state();
     version::require(&state, &support, version::TASKS).map_err(refusal)?;
-    can_convert(&state).then_some(()).ok_or_else(|| {
-        Error::refused(
-            "the cluster converts files only once all agents are upgraded; see `bell cluster status`",
-        )
-    })
+    if can_convert(&state) {
+        return Ok(());
+    }
+    Err(Error::refused(
+        "the cluster converts files only once all agents are upgraded; see `bell cluster status`",
+    ))
 }
 
 /// Runs a job on a node that sees these storages. If the job reads a VM's disks, the node is one of that VM's possible
@@ -45,7 +47,8 @@ pub async fn run(
     let work = async {
         let node = mover::node_seeing(&task.controller, storages, is_suitable).await?;
         let job = v1::MoverJob { kind: Some(job), ..Default::default() };
-        let (mut mover, mut described) = (Mover::start(&task.controller, &node, job).await?, None);
+        let mut mover = Mover::start(&task.controller, &node, job).await?;
+        let mut described = None;
         let each = |output| match output {
             Output::Progress(it) => task.progress.report(it.step, it.bytes, it.total_bytes),
             Output::Appliance(appliance) => described = Some(appliance),

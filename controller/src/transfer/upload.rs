@@ -104,7 +104,7 @@ pub async fn upload(
             ..Default::default()
         }),
         ended = task.ended() => Ok(v1::WorkProgress::from_message(ended?).volume.unwrap_or_default()),
-        Ok(status) = attempt => Err(status),
+        Ok(error) = attempt => Err(error),
     }
 }
 
@@ -152,7 +152,10 @@ fn find_upload(
     name: &str,
 ) -> Result<Option<(Arc<Task>, v1::UploadHeader)>, Error> {
     let header = |work: &Work| {
-        let request = work.request.as_ref().filter(|_| work.operation == Operation::Upload)?;
+        if work.operation != Operation::Upload {
+            return None;
+        }
+        let request = work.request.as_ref()?;
         v1::UploadHeader::decode(request.message.as_slice())
             .ok()
             .filter(|it| it.kind == kind && it.name == name)
@@ -176,7 +179,7 @@ pub async fn get_upload(
     let path = NewVolumes::recall(&task, ROLE).or_else(|| NewVolumes::recall(&task, SOURCE));
     // Below this version, a follower does not forward an upload that has an offset.
     let takes_offset = controller.state().version >= version::TASKS;
-    let path = path.filter(|_| takes_offset && task.trusts_offsets());
+    let path = if takes_offset && task.trusts_offsets() { path } else { None };
     if task.recall::<()>(STORED).is_some() {
         offset = header.bytes;
     } else if let Some(path) = path {
@@ -236,7 +239,7 @@ pub(super) async fn take_attempts(
         return Err(Error::aborted("the leader changed during the upload; start it again"));
     }
     let can_wait = has_key && task.writes_resumably().await?;
-    task.unless_cancelled(relay_attempts(controller, task, (path, header.bytes), can_wait)).await
+    task.unless_cancelled(relay_attempts(controller, task, path, header.bytes, can_wait)).await
 }
 
 /// Relays each upload request in turn. A new request cancels the previous one, because the previous client may have
@@ -244,10 +247,12 @@ pub(super) async fn take_attempts(
 async fn relay_attempts(
     controller: &Controller,
     task: &Task,
-    (path, bytes): (&str, u64),
+    path: &str,
+    bytes: u64,
     can_wait: bool,
 ) -> Result<(), Error> {
-    let (mut attempts, mut newer) = (task.parts.get::<Attempts>().1.lock().await, None);
+    let mut attempts = task.parts.get::<Attempts>().1.lock().await;
+    let mut newer = None;
     if task.is_resumed && can_wait {
         let stored = async {
             let (worker, file) = worker_for(controller, path, None).await?;
@@ -285,25 +290,25 @@ async fn relay_attempts(
         // Wait for the client to return only if there is data to keep. Otherwise fail the task, so that the name
         // that the upload has reserved is free again at once.
         let can_wait = can_wait && (task.is_resumed || newer.is_some() || has_data(task));
-        let status = match failure {
+        let error = match failure {
             Failure::ClientGone if can_wait => {
                 Error::aborted("the upload was interrupted; repeat the command to continue it")
             }
             Failure::ClientGone => return Err(task.disconnected()),
             // The node may have been lost, or may have less of the file than it had before. In both cases the
             // client can repeat the command to continue the upload.
-            Failure::Node(status)
+            Failure::Node(error)
                 if can_wait
-                    && matches!(status.kind(), ErrorKind::OutOfRange | ErrorKind::Refused) =>
+                    && matches!(error.kind(), ErrorKind::OutOfRange | ErrorKind::Refused) =>
             {
                 Error::aborted(format!(
                     "{}; repeat the command to continue the upload",
-                    status.message()
+                    error.message()
                 ))
             }
-            Failure::Node(status) => return Err(status),
+            Failure::Node(error) => return Err(error),
         };
-        let _unless_it_is_gone = interrupted.send(status);
+        let _unless_it_is_gone = interrupted.send(error);
     }
 }
 

@@ -26,7 +26,7 @@ use tonic::{Request, Response};
 use crate::base::controller::Controller;
 use crate::base::error::Error;
 use crate::base::leadership::controller_node;
-use crate::base::links::Use;
+use crate::base::links::{InvalidAddress, Use};
 use crate::base::rpc::BoxStream;
 use crate::config::CONFIG_FILE;
 use crate::members::cluster::get_cluster_status;
@@ -97,7 +97,11 @@ pub async fn get_support_bundle(
             data: data.into(),
             total_bytes,
             last: data.is_empty(),
-            missing: missing.lines().filter(|_| data.is_empty()).map(str::to_owned).collect(),
+            missing: if data.is_empty() {
+                missing.lines().map(str::to_owned).collect()
+            } else {
+                Vec::new()
+            },
             ..Default::default()
         })
     });
@@ -177,7 +181,7 @@ async fn of_members(controller: &Controller) -> Vec<(String, Result<Files, Strin
 
 async fn collect(
     member: String,
-    channel: Result<Channel, String>,
+    channel: Result<Channel, InvalidAddress>,
 ) -> (String, Result<Files, String>) {
     let call = async {
         let reply =
@@ -245,7 +249,7 @@ fn scrub_line(line: &str) -> String {
     let end = SECRET_AFTER.iter().filter_map(|word| Some(lower.find(word)? + word.len())).min();
     let words = line[..end.unwrap_or(line.len())].split(' ').map(|word| {
         let Some((scheme, rest)) = word.split_once("://") else { return word.to_owned() };
-        let host = rest.split(['/', '?', '#']).next().filter(|_| !rest.contains('@'));
+        let host = if rest.contains('@') { None } else { rest.split(['/', '?', '#']).next() };
         format!("{scheme}://{}", host.unwrap_or(HIDDEN))
     });
     Vec::from_iter(words.chain(end.map(|_| HIDDEN.into()))).join(" ")

@@ -2,11 +2,13 @@
 
 use bellwether_proto::v1;
 
+use crate::base::error::Error;
+
 /// The guest's disk holds a little more than this many records, and then overwrites the oldest.
 const RECORDS_KEPT_MIN: u64 = 8000;
 
 /// Returns how many records the guest has written, or the first sign of lost or damaged data.
-pub fn check(log: &v1::ConsoleLog) -> Result<u64, String> {
+pub fn check(log: &v1::ConsoleLog) -> Result<u64, Error> {
     let mut acknowledged = 0;
     for part in &log.parts {
         let text = String::from_utf8_lossy(&part.data);
@@ -17,7 +19,7 @@ pub fn check(log: &v1::ConsoleLog) -> Result<u64, String> {
             match line.split_once(' ') {
                 Some(("journal", number)) => acknowledged = number.parse().unwrap_or(acknowledged),
                 Some(("FATAL" | "ioerror", _)) => {
-                    return Err(format!("the guest reports `{line}`"));
+                    return Err(Error::damaged(format!("the guest reports `{line}`")));
                 }
                 Some(("disk", _)) => {
                     let last = value("last=");
@@ -25,10 +27,10 @@ pub fn check(log: &v1::ConsoleLog) -> Result<u64, String> {
                         || value("records=") < last.min(RECORDS_KEPT_MIN)
                         || value("bad=") > 0
                     {
-                        return Err(format!(
+                        return Err(Error::damaged(format!(
                             "the storage has lost data: {acknowledged} writes were acknowledged, and the guest then \
                              found `{line}`; check the storage's mount options on all nodes"
-                        ));
+                        )));
                     }
                 }
                 _ => {}
@@ -56,7 +58,7 @@ mod tests {
                 parts: parts.map(|it| v1::ConsoleLogPart { epoch: 1, data: it.into() }).into(),
             })
         };
-        assert_eq!(after("disk records=10 last=10 bad=0\njournal 11\n"), Ok(11));
+        assert_eq!(after("disk records=10 last=10 bad=0\njournal 11\n").unwrap(), 11);
         for line in [
             "disk records=8 last=8 bad=0\n",
             "disk records=8 last=9 bad=0\n",

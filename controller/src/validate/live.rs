@@ -158,10 +158,13 @@ impl Test<'_> {
     async fn run(&self) -> Result<Vec<v1::LiveCheck>, Error> {
         let nodes =
             Vec::from_iter(self.task.controller.state().compute_nodes().map(|it| it.name.clone()));
-        let (mut checks, mut ring) = (Vec::new(), Vec::new());
+        let mut checks = Vec::new();
+        let mut ring = Vec::new();
         for node in &nodes {
             let check = self.check("boot", node, self.boot(node)).await;
-            ring.extend((check.verdict == "ok").then_some(node));
+            if check.verdict == "ok" {
+                ring.push(node);
+            }
             checks.push(check);
         }
         let Some(last) = ring.last() else {
@@ -186,9 +189,9 @@ impl Test<'_> {
         work: impl Future<Output = Checked>,
     ) -> v1::LiveCheck {
         self.task.progress.step(format!("checking {check} {node}").trim());
-        let result = in_time(work).await.unwrap_or_else(|status| v1::LiveCheck {
+        let result = in_time(work).await.unwrap_or_else(|error| v1::LiveCheck {
             verdict: "failed".into(),
-            text: status.message().into(),
+            text: error.message().into(),
             ..Default::default()
         });
         v1::LiveCheck { node: node.into(), check: check.into(), ..result }
@@ -267,7 +270,7 @@ impl Test<'_> {
 
     async fn read_journal(&self) -> Checked {
         let log = self.log().await?;
-        let writes = journal::check(&log).map_err(Error::damaged)?;
+        let writes = journal::check(&log)?;
         let last = log.parts.last().map(|part| String::from_utf8_lossy(&part.data));
         if !last.is_some_and(|text| text.contains("\ndisk sectors=")) {
             return Err(Error::aborted("the guest has not read its disk again"));
@@ -283,7 +286,7 @@ impl Test<'_> {
         let epoch = self.epoch()?;
         loop {
             let log = self.log().await?;
-            journal::check(&log).map_err(Error::damaged)?;
+            journal::check(&log)?;
             if self.epoch()? != epoch {
                 return Err(Error::aborted(
                     "the guest was restarted or moved; see `bell event list`",

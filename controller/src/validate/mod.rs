@@ -89,7 +89,8 @@ impl Validation {
         self.report("", "leader", loops(&health)).await;
         self.check_sites().await;
         let backups = check_backups(&self.controller.state(), self.controller.clock.now_ms());
-        self.report("", "backup", backups.map_err(Fault::Warning)).await;
+        self.report("", "backup", backups.map_err(|warning| Fault::Warning(warning.to_string())))
+            .await;
         self.check_suspensions().await;
         let unstable = crate::directory::unstable_names(&self.controller.state().directories);
         for text in unstable {
@@ -226,7 +227,9 @@ impl Validation {
             }
         });
         self.report(&node.name, "revocation", gate).await;
-        if let Some(vm) = leased.filter(|_| !is_proven) {
+        if let Some(vm) = leased
+            && !is_proven
+        {
             let text = format!(
                 "VM {vm} uses the lease arbiter, but this node has no working watchdog or fence \
                  device: if it becomes unreachable while running the VM, failover waits until an \

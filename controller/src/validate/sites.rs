@@ -44,8 +44,14 @@ fn verdicts(state: &State, voters: &Voters) -> Vec<CheckResult> {
         unlabelled(state, DomainKind::Site, state.host_names()),
         unlabelled(state, DomainKind::Rack, nodes),
     ];
-    let losses = sites.iter().map(|site| loss(state, voters, site));
-    losses.chain(missing.into_iter().flatten().map(|text| Err(Fault::Warning(text)))).collect()
+    let mut verdicts = Vec::new();
+    for site in &sites {
+        verdicts.push(loss(state, voters, site));
+    }
+    for text in missing.into_iter().flatten() {
+        verdicts.push(Err(Fault::Warning(text)));
+    }
+    verdicts
 }
 
 fn loss(state: &State, voters: &Voters, site: &Labels) -> CheckResult {
@@ -64,8 +70,11 @@ fn loss(state: &State, voters: &Voters, site: &Labels) -> CheckResult {
         let is_stretched = sites.any(|other| other != *site);
         return Err(if is_stretched { Fault::Failed(text) } else { Fault::Warning(text) });
     }
-    let members = state.controllers.values();
-    lost.extend(members.filter(|it| state.topology.of(&it.name).site.is_empty()).map(|it| it.id));
+    for member in state.controllers.values() {
+        if state.topology.of(&member.name).site.is_empty() {
+            lost.insert(member.id);
+        }
+    }
     if voters.without(&lost).is_kept() {
         Ok(format!("{count}: quorum is kept"))
     } else {
@@ -79,14 +88,15 @@ fn loss(state: &State, voters: &Voters, site: &Labels) -> CheckResult {
 fn unlabelled(state: &State, kind: DomainKind, hosts: BTreeSet<&str>) -> Option<String> {
     let lacks = |host: &&str| state.topology.of(host).domain(kind).is_none();
     let (missing, labelled): (Vec<&str>, Vec<&str>) = hosts.into_iter().partition(lacks);
-    (!missing.is_empty() && !labelled.is_empty()).then(|| {
-        format!(
-            "other hosts have a {0} label, but these have none: {1}. Set it with `bell node set NAME \
+    if missing.is_empty() || labelled.is_empty() {
+        return None;
+    }
+    Some(format!(
+        "other hosts have a {0} label, but these have none: {1}. Set it with `bell node set NAME \
              --{0} LABEL`",
-            kind.as_str(),
-            missing.join(", ")
-        )
-    })
+        kind.as_str(),
+        missing.join(", ")
+    ))
 }
 
 #[cfg(test)]

@@ -59,17 +59,22 @@ impl Validation {
     /// failure is only a warning.
     pub(super) async fn check_protection(&self) {
         let problems = protection::problems(&self.controller).await;
-        let mut warnings = problems.unwrap_or_else(|status| vec![why(&status).to_owned()]);
+        let mut warnings = problems.unwrap_or_else(|error| vec![why(&error).to_owned()]);
         let more = warnings.len().saturating_sub(VIOLATIONS_MAX);
         warnings.truncate(VIOLATIONS_MAX);
-        warnings.extend((more > 0).then(|| format!("{more} more problems; see `bell protection`")));
+        if more > 0 {
+            warnings.push(format!("{more} more problems; see `bell protection`"));
+        }
         self.warn_of("protection", warnings, "every configured protection of a VM would work")
             .await;
     }
 
     async fn check_disks(&self, node: &Node, uses: &[DiskUse]) {
         let warnings = match identify(&self.controller, node, uses).await {
-            Ok(identities) => conflicts(uses, &identities).into_iter().map(shared_disk).collect(),
+            Ok(identities) => conflicts(uses, &identities)
+                .into_iter()
+                .map(|(first, second)| shared_disk(first, second))
+                .collect(),
             Err(error) => {
                 vec![format!("{} could not compare the disks: {}", node.name, why(&error))]
             }
@@ -148,7 +153,9 @@ impl Validation {
         });
         let mut warnings: Vec<String> = named.collect();
         let more = all.count();
-        warnings.extend((more > 0).then(|| format!("{more} more violations; see `bell vm list`")));
+        if more > 0 {
+            warnings.push(format!("{more} more violations; see `bell vm list`"));
+        }
         warnings
     }
 
@@ -165,7 +172,7 @@ impl Validation {
     }
 }
 
-fn shared_disk((first, second): (&DiskUse, &DiskUse)) -> String {
+fn shared_disk(first: &DiskUse, second: &DiskUse) -> String {
     format!(
         "VM {}: {}. Only one of them can run at a time, and a saved one cannot resume after the other has \
          run; remove the disk from one with `bell vm disk remove`",

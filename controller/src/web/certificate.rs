@@ -21,28 +21,38 @@ const RENEW_AFTER: Duration = Duration::from_secs(WEB_CERTIFICATE_DAYS * 24 * 60
 pub struct Certificates<'a> {
     controller: &'a Controller,
     config: &'a WebConfig,
-    /// The last usable contents of the operator's certificate and key files, and the certificate that was built from
-    /// them.
-    own: Option<([String; 2], WebCertificate)>,
-    issued: Option<(SystemTime, WebCertificate)>,
+    /// The operator's last usable certificate.
+    own: Option<OwnCertificate>,
+    issued: Option<IssuedCertificate>,
     /// The CAs that were trusted when `issued` was made.
     issued_under: Vec<CaPin>,
     own_warning: Warning,
     issue_warning: Warning,
 }
 
+/// The operator's certificate, and the contents of the files that it was built from.
+struct OwnCertificate {
+    chain: String,
+    key: String,
+    certificate: WebCertificate,
+}
+
+/// A certificate from the cluster's CA.
+struct IssuedCertificate {
+    at: SystemTime,
+    certificate: WebCertificate,
+}
+
 impl<'a> Certificates<'a> {
     pub fn new(controller: &'a Controller, config: &'a WebConfig) -> Self {
-        let (own_warning, issue_warning) = Default::default();
-        let issued_under = Vec::new();
         Self {
             controller,
             config,
             own: None,
             issued: None,
-            issued_under,
-            own_warning,
-            issue_warning,
+            issued_under: Vec::new(),
+            own_warning: Warning::default(),
+            issue_warning: Warning::default(),
         }
     }
 
@@ -51,17 +61,17 @@ impl<'a> Certificates<'a> {
     pub async fn refresh(&mut self) -> Option<Arc<ServerConfig>> {
         let read = self.read_own().await;
         self.own_warning.check(read);
-        if let Some((_, own)) = &self.own {
-            return Some(Arc::clone(&own.config));
+        if let Some(own) = &self.own {
+            return Some(Arc::clone(&own.certificate.config));
         }
         let issued = self.issue_if_due(SystemTime::now());
         self.issue_warning.check(issued);
-        self.issued.as_ref().map(|(_, issued)| Arc::clone(&issued.config))
+        self.issued.as_ref().map(|issued| Arc::clone(&issued.certificate.config))
     }
 
     /// When the operator's certificate is valid, if one is in use. A chain ends with the first of its certificates.
     pub fn own_validity(&self) -> Option<WebValidity> {
-        let ([chain, _], _) = self.own.as_ref()?;
+        let chain = &self.own.as_ref()?.chain;
         let first = Validity::of_each(chain).into_iter().min_by_key(|it| it.not_after)?;
         Some(WebValidity {
             controller: self.controller.member.id.0,
@@ -86,14 +96,16 @@ impl<'a> Certificates<'a> {
             read_text(&path).map_err(|error| format!("read {}: {error}", path.display()))
         };
         let [chain_text, key_text] = tokio::task::spawn_blocking(move || paths.map(read)).await?;
-        let texts = [chain_text.map_err(unusable)?, key_text.map_err(unusable)?];
-        if self.own.as_ref().is_none_or(|(old, _)| *old != texts) {
-            let own = WebCertificate::from_pem(&texts[0], &texts[1]);
-            self.own = Some((texts, own.map_err(|error| unusable(error.to_string()))?));
+        let chain_text = chain_text.map_err(unusable)?;
+        let key_text = key_text.map_err(unusable)?;
+        if self.own.as_ref().is_none_or(|old| old.chain != chain_text || old.key != key_text) {
+            let certificate = WebCertificate::from_pem(&chain_text, &key_text)
+                .map_err(|error| unusable(error.to_string()))?;
+            self.own = Some(OwnCertificate { chain: chain_text, key: key_text, certificate });
             tracing::info!(path = %chain.display(), "loaded the web port's certificate");
         }
         let has_expired =
-            self.own.as_ref().is_some_and(|(_, own)| own.not_after < SystemTime::now());
+            self.own.as_ref().is_some_and(|own| own.certificate.not_after < SystemTime::now());
         anyhow::ensure!(
             !has_expired,
             "the certificate {} has expired; replace it",
@@ -107,7 +119,9 @@ impl<'a> Certificates<'a> {
         let is_fresh = |at: SystemTime| now.duration_since(at).is_ok_and(|age| age < RENEW_AFTER);
         let files = self.controller.files();
         let pins = files.trusted().pins();
-        if self.issued.as_ref().is_some_and(|(at, _)| is_fresh(*at)) && pins == self.issued_under {
+        if self.issued.as_ref().is_some_and(|issued| is_fresh(issued.at))
+            && pins == self.issued_under
+        {
             return Ok(());
         }
         // Sign with the oldest trusted CA, so that browsers and logins keep working until that CA is retired.
@@ -116,7 +130,8 @@ impl<'a> Certificates<'a> {
              another controller and restart, or set `certificate` and `key` in the section [web] of controller.toml",
         )?;
         let issued = WebCertificate::issue(&ca, &self.names(), now);
-        self.issued = Some((now, issued.context("cannot issue the web port's certificate")?));
+        let certificate = issued.context("cannot issue the web port's certificate")?;
+        self.issued = Some(IssuedCertificate { at: now, certificate });
         self.issued_under = pins;
         Ok(())
     }

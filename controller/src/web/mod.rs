@@ -147,7 +147,7 @@ fn needs_report(controller: &Controller, status: &PortStatus) -> bool {
 
 async fn report(controller: &Controller, status: PortStatus) -> anyhow::Result<()> {
     let (id, leader) = controller.raft.status().leader.context("there is no leader")?;
-    let channel = controller.links.api(id, &leader, Use::Commands).map_err(anyhow::Error::msg)?;
+    let channel = controller.links.api(id, &leader, Use::Commands)?;
     let mut peers = PeersClient::new(channel);
     let report = WebReport {
         url: status.url,
@@ -165,7 +165,9 @@ struct Warning(Option<String>);
 impl Warning {
     fn check<T>(&mut self, result: anyhow::Result<T>) -> Option<T> {
         let problem = result.as_ref().err().map(|error| format!("{error:#}"));
-        if let Some(new) = problem.as_ref().filter(|_| problem != self.0) {
+        if let Some(new) = &problem
+            && problem != self.0
+        {
             tracing::warn!("{new}");
         }
         self.0 = problem;

@@ -62,10 +62,10 @@ impl<'a, L: Leader> Commands<'a, L> {
                 self.agents.checkpoint(&runner, progress).await
             }
             Action::Revert { attempt, checkpoint, file } => {
-                self.revert_disks(attempt, (checkpoint, &file), progress).await
+                self.revert_disks(attempt, checkpoint, &file, progress).await
             }
             Action::MoveDisk { runner, disk, verb } => {
-                self.agents.move_disk(&runner, (&disk, verb), progress).await
+                self.agents.move_disk(&runner, &disk, verb, progress).await
             }
             Action::Plug { runner, ask } => self.agents.plug(&runner, ask).await,
             Action::Protect(runner) => {
@@ -112,8 +112,9 @@ impl<'a, L: Leader> Commands<'a, L> {
                 if self.has_guest_shut_down(attempt.node).await {
                     return Ok(StepEvent::GuestEnded);
                 }
-                if let (Some(promise), Place::Revoked(old)) =
-                    (predecessor.filter(|_| !is_proven), &self.agents.vm()?.place)
+                if let Place::Revoked(old) = &self.agents.vm()?.place
+                    && let Some(promise) = predecessor
+                    && !is_proven
                 {
                     self.leader.note(|observed| observed.holders.forget(vm));
                     self.await_pause(old, promise).await;
@@ -179,14 +180,15 @@ impl<'a, L: Leader> Commands<'a, L> {
     async fn revert_disks(
         &self,
         attempt: Attempt,
-        checkpoint: (TaskId, &StateFileRef),
+        checkpoint: TaskId,
+        file: &StateFileRef,
         progress: &Progress,
     ) -> Result<StepEvent> {
         if let StepEvent::Busy { holder } = self.take_over(attempt).await? {
             let error = format!("the VM's locks are held ({holder})");
             return Ok(StepEvent::NotBroughtBack { error, retry: Retry::OtherNode });
         }
-        self.agents.revert_disks(attempt, checkpoint, progress).await
+        self.agents.revert_disks(attempt, checkpoint, file, progress).await
     }
 
     /// Tells the source to release the VM, and at the same time tells the destination (`attempt`) to start the guest.

@@ -195,7 +195,8 @@ impl<'a, L: Leader> Executor<'a, L> {
     /// Takes the stored result of the destination's load of the state file, which ran while the seal was being
     /// committed. Returns `None` unless the task is at a `Resume` step that this leader committed.
     fn take_claim(&mut self, task: &Task) -> Option<Result<StepEvent>> {
-        self.claimed.take().filter(|_| task.step.is_claim_of(self.leader.term()))
+        let claimed = self.claimed.take()?;
+        if task.step.is_claim_of(self.leader.term()) { Some(claimed) } else { None }
     }
 
     /// Starts the guest at the destination and releases the source, if the destination has loaded the state file. Until

@@ -102,7 +102,8 @@ pub trait Agents {
     async fn move_disk(
         &self,
         runner: &Runner,
-        order: (&Relocation, MoveVerb),
+        disk: &Relocation,
+        verb: MoveVerb,
         progress: &Progress,
     ) -> Result<StepEvent>;
 
@@ -114,7 +115,8 @@ pub trait Agents {
     async fn revert_disks(
         &self,
         _attempt: Attempt,
-        _checkpoint: (TaskId, &StateFileRef),
+        _checkpoint: TaskId,
+        _file: &StateFileRef,
         _progress: &Progress,
     ) -> Result<StepEvent> {
         unsupported_command()

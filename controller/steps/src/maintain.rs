@@ -66,7 +66,7 @@ enum Progress {
 /// leadership has ended.
 pub async fn maintain(leader: &impl Hosts) {
     let (mut timer, mut task) = (StepTimer::default(), None);
-    let mut logged = (String::new(), 0);
+    let mut logged = LoggedWait::default();
     while leader.still_leads() {
         let running = leader.state().running_maintenance().cloned();
         let Some(it) = running.filter(|it| *task.get_or_insert(it.task) == it.task) else { return };
@@ -96,24 +96,32 @@ pub async fn maintain(leader: &impl Hosts) {
     }
 }
 
+/// The reason for waiting that was logged last, and when.
+#[derive(Default)]
+struct LoggedWait {
+    reason: String,
+    at_ms: u64,
+}
+
 /// Returns the event to commit for a step that is waiting: a failure if the step has timed out, or a log line if the
-/// reason for waiting has changed. `logged` holds the last logged reason and its time.
+/// reason for waiting has changed.
 fn waiting(
     it: &Maintenance,
     reason: String,
     waited_ms: u64,
     now: u64,
-    logged: &mut (String, u64),
+    logged: &mut LoggedWait,
 ) -> Option<HostEvent> {
     if waited_ms >= it.timeout_ms() {
         let error = format!("timed out after {} s: {reason}", it.timeout_ms() / 1_000);
         return Some(HostEvent::Failed { error, output: Vec::new() });
     }
-    let is_due = waited_ms.min(now.saturating_sub(logged.1)) >= LOG_INTERVAL_MS;
-    (is_due && reason != logged.0).then(|| {
-        *logged = (reason.clone(), now);
-        HostEvent::Waiting { reason }
-    })
+    let is_due = waited_ms.min(now.saturating_sub(logged.at_ms)) >= LOG_INTERVAL_MS;
+    if !is_due || reason == logged.reason {
+        return None;
+    }
+    *logged = LoggedWait { reason: reason.clone(), at_ms: now };
+    Some(HostEvent::Waiting { reason })
 }
 
 async fn commit(leader: &impl Hosts, it: &Maintenance, event: HostEvent) -> bool {

@@ -1,30 +1,33 @@
 //! A value that tasks share and wait on, in any async runtime.
 
 use std::future::poll_fn;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::{Poll, Waker};
 
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
+use parking_lot::Mutex;
 
 /// A shared value that futures can wait on. The closures passed to its methods run under its lock, so they must not
 /// access the same `Watch` again.
 #[derive(Default)]
-pub(crate) struct Watch<T>(Mutex<(T, Vec<Waker>)>);
+pub(crate) struct Watch<T>(Mutex<Shared<T>>);
+
+#[derive(Default)]
+struct Shared<T> {
+    value: T,
+    waiting: Vec<Waker>,
+}
 
 impl<T> Watch<T> {
     pub fn new(value: T) -> Self {
-        Self(Mutex::new((value, Vec::new())))
+        Self(Mutex::new(Shared { value, waiting: Vec::new() }))
     }
 
     pub fn read<R>(&self, read: impl FnOnce(&T) -> R) -> R {
-        read(&lock(&self.0).0)
+        read(&self.0.lock().value)
     }
 
     pub fn update<R>(&self, change: impl FnOnce(&mut T) -> R) -> R {
         let (result, waiting) = {
-            let (value, waiting) = &mut *lock(&self.0);
+            let Shared { value, waiting } = &mut *self.0.lock();
             (change(value), std::mem::take(waiting))
         };
         waiting.into_iter().for_each(Waker::wake);
@@ -33,7 +36,7 @@ impl<T> Watch<T> {
 
     pub async fn until<R>(&self, mut test: impl FnMut(&T) -> Option<R>) -> R {
         let found = poll_fn(|context| {
-            let (value, waiting) = &mut *lock(&self.0);
+            let Shared { value, waiting } = &mut *self.0.lock();
             if let Some(found) = test(value) {
                 return Poll::Ready(found);
             }

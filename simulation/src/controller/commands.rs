@@ -173,7 +173,8 @@ impl Agents for Commands {
     async fn move_disk(
         &self,
         runner: &Runner,
-        (disk, verb): (&Relocation, MoveVerb),
+        disk: &Relocation,
+        verb: MoveVerb,
         _: &Progress,
     ) -> Result<StepEvent> {
         let to = disk.to.trim_start_matches("/s/").to_owned();

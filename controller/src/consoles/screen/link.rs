@@ -46,8 +46,7 @@ impl Link {
     pub async fn connect(screen: &Screen, runner: Runner, node: &Node) -> Result<Self, Error> {
         let controller = &screen.controller;
         let term = controller.raft.status().term;
-        let order = agents::order(term, TaskId(0), screen.id, runner.epoch, node);
-        let order = Some(order.map_err(Error::unavailable)?);
+        let order = Some(agents::order(term, TaskId(0), screen.id, runner.epoch, node)?);
         let (up, requests) = mpsc::channel(QUEUE);
         let _has_room = up.try_send(v1::ScreenUp { order, input: None });
         let channel = controller.links.host(node, Use::Bulk).map_err(Error::unavailable)?;

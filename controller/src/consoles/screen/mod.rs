@@ -104,8 +104,10 @@ impl Screen {
     fn takes_input(&self, runner: &Runner) -> Option<bool> {
         let state = self.controller.state();
         let vm = state.vms.get(&self.id).filter(|vm| self.scope.allows(&vm.profile.pool))?;
-        matches!(&vm.place, Place::Runner(it) if it == runner)
-            .then(|| !follow::is_switching(&state, vm))
+        match &vm.place {
+            Place::Runner(current) if current == runner => Some(!follow::is_switching(&state, vm)),
+            _ => None,
+        }
     }
 
     /// Connects to the VMM that [`Self::next`] chooses, and fetches the screen's contents unless only the keyboard is

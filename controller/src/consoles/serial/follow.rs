@@ -36,11 +36,12 @@ pub fn next(state: &State, id: VmId, name: &str, last: Option<&Runner>) -> Next 
 
 /// Whether the VM is migrating and the pre-copy is over, so that the source may stop running the guest at any moment.
 pub fn is_switching(state: &State, vm: &Vm) -> bool {
-    let task = vm.task.and_then(|id| state.tasks.get(&id));
-    task.filter(|task| task.kind == TaskKind::Migrate).is_some_and(|task| {
-        let is_early = matches!(task.step, Step::Choose | Step::Prepare(_) | Step::PreCopy(_));
-        !is_early || vm.place.runner().is_none()
-    })
+    let Some(task) = vm.task.and_then(|id| state.tasks.get(&id)) else { return false };
+    if task.kind != TaskKind::Migrate {
+        return false;
+    }
+    let is_early = matches!(task.step, Step::Choose | Step::Prepare(_) | Step::PreCopy(_));
+    !is_early || vm.place.runner().is_none()
 }
 
 /// Whether the VM's runner was revoked. A console checks this because its stream from a host that lost power would take

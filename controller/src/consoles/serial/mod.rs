@@ -175,8 +175,7 @@ impl Relay {
 
     async fn connect(&self, runner: Runner, node: &Node, seen: u64) -> Result<Link, Error> {
         let term = self.controller.raft.status().term;
-        let order = agents::order(term, TaskId(0), self.id, runner.epoch, node);
-        let order = Some(order.map_err(Error::unavailable)?);
+        let order = Some(agents::order(term, TaskId(0), self.id, runner.epoch, node)?);
         let (up, requests) = mpsc::channel(QUEUE);
         let _has_room = up.try_send(v1::ConsoleUp { order, data: Vec::new(), hvc0: self.hvc0 });
         let mut agent = self.controller.links.agent(node).map_err(Error::unavailable)?;
@@ -214,10 +213,14 @@ fn unseen(
     let v1::ConsoleDown { mut data, dropped } = frame;
     let start = position.saturating_add(dropped);
     *position = start.saturating_add(data.len() as u64);
-    let (dropped, repeated) = (start.saturating_sub(*seen), seen.saturating_sub(start));
+    let dropped = start.saturating_sub(*seen);
+    let repeated = seen.saturating_sub(start);
     data.drain(..data.len().min(usize::try_from(repeated).unwrap_or(usize::MAX)));
     *seen = (*position).max(*seen);
-    (!data.is_empty()).then(|| v1::ConsoleOutputFrame { data, dropped, notice: String::new() })
+    if data.is_empty() {
+        return None;
+    }
+    Some(v1::ConsoleOutputFrame { data, dropped, notice: String::new() })
 }
 
 #[cfg(test)]

@@ -352,7 +352,10 @@ fn settings_in(directory: &Path, node: &str) -> PathBuf {
 /// Loads the settings from a file; `None` if the file does not exist. It is an error if the file's existence cannot be
 /// checked.
 fn find(path: &Path) -> Option<Result<SwitchConfig, String>> {
-    (!matches!(path.try_exists(), Ok(false))).then(|| load(path))
+    match path.try_exists() {
+        Ok(false) => None,
+        Ok(true) | Err(_) => Some(load(path)),
+    }
 }
 
 fn load(path: &Path) -> Result<SwitchConfig, String> {

@@ -41,13 +41,21 @@ impl TestSchedule {
             return None;
         }
         let kinds = [(Device::Storage, &observed.gates), (Device::Power, &observed.fence_devices)];
-        let (device, node, _) = kinds
-            .into_iter()
-            .filter(|(_, known)| !known.values().any(|switch| switch.is_switching))
-            .flat_map(|(device, known)| known.iter().map(move |(node, it)| (device, *node, it)))
-            .filter(|(device, node, _)| !running.contains(&(*device, *node)))
-            .filter(|(device, node, switch)| now >= due_at(observed, *device, *node, switch))
-            .min_by_key(|(.., switch)| switch.last_query.as_ref().map(|(at, _)| *at))?;
+        let mut due = Vec::new();
+        for (device, known) in kinds {
+            if known.values().any(|switch| switch.is_switching) {
+                continue;
+            }
+            for (&node, switch) in known {
+                if !running.contains(&(device, node))
+                    && now >= due_at(observed, device, node, switch)
+                {
+                    let tested_at = switch.last_query.as_ref().map(|(at, _)| *at);
+                    due.push((device, node, tested_at));
+                }
+            }
+        }
+        let (device, node, _) = due.into_iter().min_by_key(|(_, _, tested_at)| *tested_at)?;
         self.last_start = Some(now);
         Some((device, node))
     }
@@ -78,8 +86,14 @@ mod tests {
         observed
     }
 
-    fn answer(observed: &mut Observed, of: (Device, NodeId), now: u64, word: Result<bool, String>) {
-        of.0.known(observed).get_mut(&of.1).unwrap().record_test(now, word, true);
+    fn answer(
+        observed: &mut Observed,
+        device: Device,
+        node: NodeId,
+        now: u64,
+        word: Result<bool, String>,
+    ) {
+        device.known(observed).get_mut(&node).unwrap().record_test(now, word, true);
     }
 
     #[test]
@@ -101,7 +115,8 @@ mod tests {
         let mut tested = Vec::new();
         for now in (0..9).map(|round| round * RETRY_MS) {
             let next = schedule.start_next(&observed, &[], now).unwrap();
-            answer(&mut observed, next, now, Err("timed out".into()));
+            let (device, node) = next;
+            answer(&mut observed, device, node, now, Err("timed out".into()));
             tested.push(next);
         }
         let all = |device| (1..=3).map(move |n| (device, NodeId(n)));
@@ -114,7 +129,7 @@ mod tests {
         let (mut observed, mut schedule) = (untested(2), TestSchedule::default());
         observed.gates.clear();
         for node in [1, 2] {
-            answer(&mut observed, (Device::Power, NodeId(node)), 0, Ok(true));
+            answer(&mut observed, Device::Power, NodeId(node), 0, Ok(true));
         }
         assert_eq!(schedule.start_next(&observed, &[], INTERVAL_MS - 1), None);
         observed.fence_devices.get_mut(&NodeId(2)).unwrap().is_switching = true;

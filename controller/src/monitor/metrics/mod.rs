@@ -24,7 +24,8 @@ const MIB: u64 = 1 << 20;
 
 /// The metrics of this controller itself, which it has even without a quorum.
 pub fn controller_metrics(controller: &Arc<Controller>) -> String {
-    let (status, name) = (controller.raft.status(), &controller.member.name);
+    let status = controller.raft.status();
+    let name = &controller.member.name;
     let expiry = controller.files().expires_at().ok();
     let expiry_s = expiry.and_then(|at| at.duration_since(UNIX_EPOCH).ok()).map(|it| it.as_secs());
     let mut page = Page::default();
@@ -81,9 +82,9 @@ fn collect(controller: &Arc<Controller>) -> Page {
 fn parts(text: &str) -> Vec<v1::MetricsText> {
     let mut parts = Vec::<v1::MetricsText>::new();
     for line in text.split_inclusive('\n') {
-        match parts.last_mut().filter(|part| part.text.len() < PART_BYTES) {
-            Some(part) => part.text.push_str(line),
-            None => parts.push(v1::MetricsText { text: line.to_owned() }),
+        match parts.last_mut() {
+            Some(part) if part.text.len() < PART_BYTES => part.text.push_str(line),
+            _ => parts.push(v1::MetricsText { text: line.to_owned() }),
         }
     }
     parts

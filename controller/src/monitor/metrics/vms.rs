@@ -39,7 +39,8 @@ struct Row {
 }
 
 fn rows(controller: &Arc<Controller>, fresh_since_ms: u64) -> Vec<Row> {
-    let (protections, now_ms) = (Protections::new(controller), wall_ms());
+    let protections = Protections::new(controller);
+    let now_ms = wall_ms();
     let mut rows = Vec::new();
     scan::each_vm(controller, |state, vm, seen, _| {
         let usage = controller
@@ -53,7 +54,8 @@ fn rows(controller: &Arc<Controller>, fresh_since_ms: u64) -> Vec<Row> {
         let fresh = usage.filter(|(_, last)| runner.is_some() && last.at_ms >= fresh_since_ms);
         let is_ready = |it| protections.status(state, vm, it).is_ready_if_configured();
         let is_on = vm.profile.fault_tolerance.is_on();
-        let condition = is_on.then(|| state.standby_condition(&controller.observed(), vm));
+        let condition =
+            if is_on { Some(state.standby_condition(&controller.observed(), vm)) } else { None };
         let backup_age_ms = controller.part::<Activity>().probes.backup_age_ms(state, vm, now_ms);
         rows.push(Row {
             name: vm.spec.name.clone(),
@@ -62,7 +64,7 @@ fn rows(controller: &Arc<Controller>, fresh_since_ms: u64) -> Vec<Row> {
             state: seen,
             is_wanted: scan::is_wanted(vm),
             is_down: scan::is_down(state, vm, seen),
-            is_failover_ready: runner.and_then(|_| is_ready(Protection::Failover)),
+            is_failover_ready: if runner.is_some() { is_ready(Protection::Failover) } else { None },
             is_backup_ready: is_ready(Protection::Backup),
             is_replica_ready: is_ready(Protection::Replication),
             is_standby_ready: is_ready(Protection::Standby),

@@ -50,7 +50,8 @@ pub async fn take(commands: &Commands, runner: &Runner, progress: &Progress) -> 
 pub async fn revert_disks(
     commands: &Commands,
     attempt: Attempt,
-    (checkpoint, file): (TaskId, &StateFileRef),
+    checkpoint: TaskId,
+    file: &StateFileRef,
     progress: &Progress,
 ) -> Result<StepEvent> {
     loop {

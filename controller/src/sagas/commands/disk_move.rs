@@ -23,7 +23,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub async fn send_command(
     commands: &Commands,
     runner: &Runner,
-    (disk, verb): (&Relocation, MoveVerb),
+    disk: &Relocation,
+    verb: MoveVerb,
     progress: &Progress,
 ) -> Result<StepEvent> {
     let ask = |verb, bytes_per_s| order(commands, runner, disk, verb, bytes_per_s);

@@ -99,14 +99,17 @@ impl Commands {
     /// The client for a node's agent. A failure to get a connection counts as an unknown outcome, because the same
     /// command may already have been sent earlier.
     fn agent(&self, id: NodeId) -> Result<AgentClient<Channel>> {
-        self.controller.links.agent(self.node(id)?).map_err(Failure::Unknown)
+        self.controller
+            .links
+            .agent(self.node(id)?)
+            .map_err(|error| Failure::Unknown(error.to_string()))
     }
 
     /// Builds the header of a command to a node, with the node's boot id as this leader knows it.
     fn order(&self, node: NodeId, epoch: Epoch) -> Result<Option<v1::Order>> {
         let (term, task, vm) = (self.term, self.task.id, self.task.vm);
         let order = order(term, task, vm, epoch, self.node(node)?);
-        order.map(Some).map_err(Failure::Unknown)
+        order.map(Some).map_err(|error| Failure::Unknown(error.message().to_owned()))
     }
 
     /// The shared storage's path from the replicated state, so that all controllers refer to the same claim files.
@@ -202,7 +205,8 @@ impl Agents for Commands {
         let (spec, processor) = match saga::proof_only_spec(vm) {
             Some(spec) => ((&spec).into(), None),
             None => {
-                nodes::prepare_for(&self.controller, attempt.node, vm).await.map_err(refused)?;
+                let filtered = nodes::prepare_for(&self.controller, attempt.node, vm).await;
+                filtered.map_err(|error| refused(error.to_string()))?;
                 ((&vm.spec).into(), self.processor.as_ref().map(v1::Processor::from))
             }
         };
@@ -230,7 +234,8 @@ impl Agents for Commands {
         // The firewall rules may have changed since the standby was prepared.
         if vm.is_standby(attempt) {
             let filtered = nodes::confirm_for(&self.controller, attempt.node, vm).await;
-            filtered.map_err(|error| failure(error.into()))?.map_err(refused)?;
+            let filtered = filtered.map_err(|error| failure(error.into()))?;
+            filtered.map_err(|error| refused(error.to_string()))?;
         }
         let request = v1::TakeOverRequest {
             order: self.order(attempt.node, attempt.epoch)?,
@@ -386,10 +391,11 @@ impl Agents for Commands {
     async fn move_disk(
         &self,
         runner: &Runner,
-        order: (&Relocation, MoveVerb),
+        disk: &Relocation,
+        verb: MoveVerb,
         progress: &Progress,
     ) -> Result<StepEvent> {
-        disk_move::send_command(self, runner, order, progress).await
+        disk_move::send_command(self, runner, disk, verb, progress).await
     }
 
     async fn protect(&self, primary: &Runner) -> Result<()> {
@@ -407,10 +413,11 @@ impl Agents for Commands {
     async fn revert_disks(
         &self,
         attempt: Attempt,
-        checkpoint: (TaskId, &StateFileRef),
+        checkpoint: TaskId,
+        file: &StateFileRef,
         progress: &Progress,
     ) -> Result<StepEvent> {
-        checkpoint::revert_disks(self, attempt, checkpoint, progress).await
+        checkpoint::revert_disks(self, attempt, checkpoint, file, progress).await
     }
 }
 

@@ -37,7 +37,7 @@ async fn change(commands: &Commands, runner: &Runner) -> Result<Vec<String>> {
     if let Err(problem) =
         nodes::prepare_for(&commands.controller, runner.node, commands.vm()?).await
     {
-        return Ok(vec![problem]);
+        return Ok(vec![problem.to_string()]);
     }
     let until = Instant::now() + EJECT_MAX;
     loop {

@@ -40,7 +40,8 @@ pub(super) async fn protect(commands: &Commands, primary: &Runner) -> Result<()>
         slow_down: slows_down(commands)?,
     };
     let channel = commands.controller.links.host(commands.node(primary.node)?, Use::Commands);
-    let mut agent = HostStandbysClient::new(channel.map_err(Failure::Unknown)?);
+    let mut agent =
+        HostStandbysClient::new(channel.map_err(|error| Failure::Unknown(error.to_string()))?);
     agent.protect_vm(within(SHORT, request)).await.map(drop).map_err(failure)
 }
 

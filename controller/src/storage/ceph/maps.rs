@@ -54,30 +54,17 @@ pub async fn read(monitors: &Monitors) -> Result<Snapshot, Error> {
         ask("df"),
         ask("versions")
     )?;
-    let mut all = items(&file_systems["filesystems"]).map(|it| &it["mdsmap"]);
-    let file_system = all.find(|it| it["fs_name"] == FILE_SYSTEM).unwrap_or(&Value::Null);
-    let servers =
-        entries(&file_system["info"]).map(|it| it.1).chain(items(&file_systems["standbys"]));
-    let servers = Vec::from_iter(servers.filter(|it| it["laggy_since"].is_null()));
-    let pools = items(&osd_map["pools"]).filter(|it| POOLS.contains(&text(&it["pool_name"])));
-    let pool = |it: &Value| Pool {
-        copies: number(&it["size"]) as u32,
-        copies_min: number(&it["min_size"]) as u32,
-    };
-    let space =
-        &items(&space["pools"]).find(|it| it["name"] == DATA_POOL).unwrap_or(&Value::Null)["stats"];
-    let held = entries(&osd_map["crush_node_flags"])
-        .filter(|(_, flags)| items(flags).any(|it| it == "noout"));
+    let file_system = own_file_system(&file_systems);
+    let servers = responsive_servers(file_system, &file_systems);
+    let space = &find(&space["pools"], "name", DATA_POOL)["stats"];
+    let data_pool = find(&osd_map["pools"], "pool_name", DATA_POOL);
     let count = |name: &str| number(&status["pgmap"][name]);
-    let states = items(&status["pgmap"]["pgs_by_state"]).map(|it| data(text(&it["state_name"])));
     Ok(Snapshot {
         monitors: items(&monitor_map["mons"]).filter_map(host).collect(),
         quorum: items(&status["quorum_names"]).filter_map(|it| node_of(text(it))).collect(),
         osds: osds(&osd_map, &crush),
-        pools: pools.map(|it| (text(&it["pool_name"]).into(), pool(it))).collect(),
-        groups: items(&osd_map["pools"])
-            .find(|it| it["pool_name"] == DATA_POOL)
-            .map_or(0, |it| number(&it["pg_num_target"]) as u32),
+        pools: pools(&osd_map),
+        groups: number(&data_pool["pg_num_target"]) as u32,
         has_file_system: number(&file_system["max_file_size"]) > FILE_BYTES_DEFAULT,
         is_reconnecting: servers.iter().any(|it| it["state"] == "up:reconnect"),
         has_active_mds: servers.iter().any(|it| it["state"] == "up:active"),
@@ -87,19 +74,75 @@ pub async fn read(monitors: &Monitors) -> Result<Snapshot, Error> {
         releases: releases(&versions),
         osd_release_min: text(&osd_map["require_osd_release"]).into(),
         monitor_release_min: number(&monitor_map["min_mon_release"]),
-        held: held.filter_map(|it| node_of(it.0)).collect(),
-        data: states
-            .max()
-            .filter(|_| status["mgrmap"]["available"] == true)
-            .unwrap_or(Data::Unknown),
-        checks: checks(&status).map(|it| it.0.clone()).collect(),
-        has_error: checks(&status).any(is_error),
+        held: held_nodes(&osd_map),
+        data: worst_data(&status),
+        checks: checks(&status).map(|(code, _)| code.clone()).collect(),
+        has_error: checks(&status).any(|(code, check)| is_error(code, check)),
         used_bytes: number(&space["stored"]),
         free_bytes: number(&space["max_avail"]),
         objects: count("degraded_total").max(count("misplaced_total")),
         objects_to_move: count("degraded_objects") + count("misplaced_objects"),
         rebuild_bytes_per_s: count("recovering_bytes_per_sec"),
     })
+}
+
+/// The item of `list` whose `key` is `name`, or null.
+fn find<'a>(list: &'a Value, key: &str, name: &str) -> &'a Value {
+    items(list).find(|item| item[key] == name).unwrap_or(&Value::Null)
+}
+
+fn own_file_system(file_systems: &Value) -> &Value {
+    for file_system in items(&file_systems["filesystems"]) {
+        let map = &file_system["mdsmap"];
+        if map["fs_name"] == FILE_SYSTEM {
+            return map;
+        }
+    }
+    &Value::Null
+}
+
+/// The metadata servers of the file system and the standbys, without those that lag.
+fn responsive_servers<'a>(file_system: &'a Value, file_systems: &'a Value) -> Vec<&'a Value> {
+    let mut servers = Vec::new();
+    for (_, server) in entries(&file_system["info"]) {
+        servers.push(server);
+    }
+    servers.extend(items(&file_systems["standbys"]));
+    servers.retain(|server| server["laggy_since"].is_null());
+    servers
+}
+
+fn pools(osd_map: &Value) -> BTreeMap<String, Pool> {
+    let mut pools = BTreeMap::new();
+    for pool in items(&osd_map["pools"]) {
+        let name = text(&pool["pool_name"]);
+        if POOLS.contains(&name) {
+            let copies = number(&pool["size"]) as u32;
+            let copies_min = number(&pool["min_size"]) as u32;
+            pools.insert(name.to_owned(), Pool { copies, copies_min });
+        }
+    }
+    pools
+}
+
+/// The nodes that have the flag `noout`.
+fn held_nodes(osd_map: &Value) -> BTreeSet<NodeId> {
+    let mut held = BTreeSet::new();
+    for (name, flags) in entries(&osd_map["crush_node_flags"]) {
+        if items(flags).any(|flag| flag == "noout") {
+            held.extend(node_of(name));
+        }
+    }
+    held
+}
+
+/// The worst state of any placement group. Only a running manager keeps these states current.
+fn worst_data(status: &Value) -> Data {
+    if status["mgrmap"]["available"] != true {
+        return Data::Unknown;
+    }
+    let groups = items(&status["pgmap"]["pgs_by_state"]);
+    groups.map(|group| data(text(&group["state_name"]))).max().unwrap_or(Data::Unknown)
 }
 
 /// The health checks that fail, without those that an operator has muted.
@@ -115,17 +158,18 @@ fn releases(versions: &Value) -> BTreeSet<String> {
 }
 
 /// The manager's Python modules can fail without harm to the data, and an older type of key stops no daemon.
-fn is_error((code, check): (&String, &Value)) -> bool {
+fn is_error(code: &str, check: &Value) -> bool {
     let is_harmless = code == "MGR_MODULE_ERROR" || code.starts_with("AUTH_INSECURE_");
     code == "MDS_READ_ONLY" || (check["severity"] == "HEALTH_ERR" && !is_harmless)
 }
 
 fn osds(map: &Value, crush: &Value) -> Vec<Osd> {
     let mut places = BTreeMap::new();
-    for (node, bucket) in items(&crush["buckets"]).filter_map(|it| Some((host(it)?, it))) {
-        places.extend(
-            items(&bucket["items"]).map(|it| (number(&it["id"]), (node, number(&it["weight"])))),
-        );
+    for bucket in items(&crush["buckets"]) {
+        let Some(node) = host(bucket) else { continue };
+        for item in items(&bucket["items"]) {
+            places.insert(number(&item["id"]), (node, number(&item["weight"])));
+        }
     }
     let osd = |it: &Value| {
         let (node, weight) = places.get(&number(&it["osd"])).copied().unzip();
@@ -158,10 +202,15 @@ fn data(state: &str) -> Data {
 /// The size and the used bytes of each OSD that is up.
 pub async fn usage(monitors: &Monitors) -> BTreeMap<u32, (u64, u64)> {
     let all = monitors.ask::<Value>("osd df").await.unwrap_or_default();
-    let usage = |it: &Value| {
-        (number(&it["id"]) as u32, (number(&it["kb"]) << 10, number(&it["kb_used"]) << 10))
-    };
-    items(&all["nodes"]).map(usage).filter(|(_, (bytes, _))| *bytes > 0).collect()
+    let mut usage = BTreeMap::new();
+    for osd in items(&all["nodes"]) {
+        let bytes = number(&osd["kb"]) << 10;
+        let used_bytes = number(&osd["kb_used"]) << 10;
+        if bytes > 0 {
+            usage.insert(number(&osd["id"]) as u32, (bytes, used_bytes));
+        }
+    }
+    usage
 }
 
 #[cfg(test)]
@@ -173,11 +222,14 @@ mod tests {
     #[test]
     fn muted_checks_and_old_key_types_do_not_degrade_ceph() {
         let status = |code: &str, is_muted: bool| json!({"health": {"checks": {code: {"severity": "HEALTH_ERR", "muted": is_muted}}}});
-        assert!(checks(&status("PG_DAMAGED", false)).any(is_error));
+        assert!(checks(&status("PG_DAMAGED", false)).any(|(code, check)| is_error(code, check)));
         assert_eq!(checks(&status("PG_DAMAGED", true)).count(), 0);
-        assert!(checks(&status("OSD_FULL", true)).any(is_error));
+        assert!(checks(&status("OSD_FULL", true)).any(|(code, check)| is_error(code, check)));
         let old_keys = status("AUTH_INSECURE_SERVICE_KEY_TYPE", false);
-        assert_eq!(Vec::from_iter(checks(&old_keys).map(is_error)), [false]);
+        assert_eq!(
+            Vec::from_iter(checks(&old_keys).map(|(code, check)| is_error(code, check))),
+            [false]
+        );
     }
 
     #[test]

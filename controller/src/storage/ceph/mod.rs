@@ -70,7 +70,7 @@ impl Latest {
                 has_own_key: it.has_own_key,
                 has_left_shared_key: it.has_left_shared_key,
                 has_disks: !it.disks.is_empty(),
-                mounted_in: it.boot_id.parse().ok().filter(|_| it.is_mounted),
+                mounted_in: if it.is_mounted { it.boot_id.parse().ok() } else { None },
                 problems: disks
                     .map(|it| format!("{}: {}", it.device, it.problem))
                     .chain(it.problems.clone())
@@ -88,12 +88,12 @@ pub fn limit_space(
     storage: &Path,
     mut space: v1::StorageSpace,
 ) -> v1::StorageSpace {
-    if let Some(seen) =
-        Latest::of(controller).seen.filter(|_| controller.state().is_on_ceph(storage))
+    if let Some(seen) = Latest::of(controller).seen
+        && controller.state().is_on_ceph(storage)
     {
         let excess = space.free_bytes.saturating_sub(seen.room_bytes());
-        (space.free_bytes, space.total_bytes) =
-            (space.free_bytes - excess, space.total_bytes.saturating_sub(excess));
+        space.free_bytes -= excess;
+        space.total_bytes = space.total_bytes.saturating_sub(excess);
     }
     space
 }
@@ -137,9 +137,9 @@ pub async fn reconcile_ceph(controller: Arc<Controller>) {
     loop {
         let ceph = controller.state().ceph.clone();
         if let Some(ceph) = &ceph
-            && let Err(status) = round(&controller, ceph, &mut watch, &mut keys).await
+            && let Err(error) = round(&controller, ceph, &mut watch, &mut keys).await
         {
-            tracing::warn!(error = status.message(), "cannot reconcile Ceph");
+            tracing::warn!(error = error.message(), "cannot reconcile Ceph");
         }
         changes.rest(ceph.is_none(), interval(&controller)).await;
     }
@@ -247,6 +247,6 @@ async fn configure(
         Ok(agent(controller, node)?.configure_ceph(request).await?.into_inner())
     };
     let failed =
-        |status| v1::CephHostReport { problems: vec![why(&status).into()], ..Default::default() };
+        |error| v1::CephHostReport { problems: vec![why(&error).into()], ..Default::default() };
     (node, call.await.unwrap_or_else(failed))
 }

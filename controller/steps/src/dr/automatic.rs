@@ -5,7 +5,6 @@
 //! Every `term` argument must be a leadership term that a quorum has confirmed.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use bellwether_core::command::Change;
@@ -15,11 +14,11 @@ use bellwether_core::dr::witness::{
 use bellwether_core::dr::{DrChange, PeerView, Replication, ReplicationId, Role, Vote};
 use bellwether_core::{Node, State};
 use bellwether_types::{ClusterId, Epoch, VmId};
+use parking_lot::{Mutex, MutexGuard};
 
 use super::{Site, change, find};
 use crate::log::Cause::{Aborted, NotStarted};
 use crate::log::{Log, first, until};
-use crate::watch::lock;
 
 /// The most lease requests or queries ([`Claim`]) in one call to a witness site. It is also the most replications that
 /// a witness records for one site.
@@ -63,7 +62,7 @@ struct OfTerm {
 
 impl Timers {
     fn of<L: Log>(&self, log: &L, term: u64) -> Result<MutexGuard<'_, OfTerm>, L::Error> {
-        let mut timers = lock(&self.0);
+        let mut timers = self.0.lock();
         if term > timers.term {
             *timers = OfTerm { term, since: log.now_ms(), ..OfTerm::default() };
         }
@@ -97,7 +96,8 @@ fn by_witness(state: &State, witness: ClusterId) -> String {
 pub(super) fn extend_lease<S: Site>(
     site: &S,
     term: u64,
-    (id, generation): (&str, u64),
+    id: &str,
+    generation: u64,
     asked_at: u64,
     lease_ms: u64,
 ) {
@@ -142,7 +142,7 @@ pub async fn renew_leases<S: Site>(site: &S, term: u64, witness: ClusterId) {
         if answer.generation != own.generation || answer.lease_ms == 0 {
             continue;
         }
-        extend_lease(site, term, (&own.id, own.generation), asked_at, answer.lease_ms);
+        extend_lease(site, term, &own.id, own.generation, asked_at, answer.lease_ms);
         if own.is_unconfirmed {
             let confirm = DrChange::Confirm { id: own.id, by: by_witness(&site.state(), witness) };
             let _repeated_next_time = change(site, confirm).await;
@@ -202,7 +202,7 @@ pub fn review_replicas<S: Site>(site: &S, term: u64) -> (BTreeSet<ClusterId>, Ve
         // Give this site a site lease for the next generation in advance, so that VMs that move here can start without
         // first asking for one. That is safe: the other site starts its failover timer for that generation only when it
         // learns of the generation, which is later than now.
-        extend_lease(site, term, (&own.id, own.next_generation()), now, LEASE_MS);
+        extend_lease(site, term, &own.id, own.next_generation(), now, LEASE_MS);
         witnesses.extend(own.automatic.map(|mode| mode.witness));
         if matches!(with_standby(site, term, own, |it, _| it.fenced_at(0)), Ok(Some(_))) {
             voted.push(own.clone());
@@ -302,13 +302,13 @@ pub async fn answer_claim<L: Log>(
     claim: Claim,
 ) -> Result<Answer, L::Error> {
     let wanted = Vote { generation: claim.generation, owner: caller, peer: claim.peer };
-    let mut verdict = judge(log, (timers, term), &claim, &wanted)?;
+    let mut verdict = judge(log, timers, term, &claim, &wanted)?;
     if verdict == WitnessDecision::Commit {
         let vote = DrChange::Vote { id: claim.id.clone(), vote: wanted.clone() };
         // If the vote cannot be committed, refuse only this replication's request instead of returning the error. The
         // same call may carry requests for other replications, which must still get their leases.
         if change(log, vote).await.is_ok() {
-            verdict = judge(log, (timers, term), &claim, &wanted)?;
+            verdict = judge(log, timers, term, &claim, &wanted)?;
         }
     }
     let state = log.state();
@@ -321,7 +321,8 @@ pub async fn answer_claim<L: Log>(
 
 fn judge<L: Log>(
     log: &L,
-    (timers, term): (&Timers, u64),
+    timers: &Timers,
+    term: u64,
     claim: &Claim,
     wanted: &Vote,
 ) -> Result<WitnessDecision, L::Error> {

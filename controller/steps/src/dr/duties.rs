@@ -2,17 +2,16 @@
 //! failure, and cancelled when the duty changes.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 use std::time::Duration;
 
 use bellwether_core::State;
 use bellwether_core::dr::{DrChange, Duty, Replication, ReplicationId, Role, duty};
 use bellwether_types::backoff::Backoff;
 use futures::future::Either;
+use parking_lot::Mutex;
 
 use super::{Site, change, sending};
 use crate::log::{commit, first, until};
-use crate::watch::lock;
 
 const RETRY_MS_MAX: u64 = 2_000;
 const RETRY: Backoff =
@@ -24,20 +23,20 @@ pub struct Problems(Mutex<BTreeMap<ReplicationId, String>>);
 
 impl Problems {
     pub fn of(&self, id: &str) -> Option<String> {
-        lock(&self.0).get(id).cloned()
+        self.0.lock().get(id).cloned()
     }
 
     /// Clears a replication's problem. Work that runs indefinitely calls this once it makes progress again.
     pub fn clear(&self, id: &str) {
-        lock(&self.0).remove(id);
+        self.0.lock().remove(id);
     }
 
     pub fn clear_all(&self) {
-        lock(&self.0).clear();
+        self.0.lock().clear();
     }
 
     pub fn note(&self, id: &str, problem: &str) {
-        if lock(&self.0).insert(id.to_owned(), problem.to_owned()).as_deref() != Some(problem) {
+        if self.0.lock().insert(id.to_owned(), problem.to_owned()).as_deref() != Some(problem) {
             tracing::warn!(replication = id, problem, "replication is held up");
         }
     }

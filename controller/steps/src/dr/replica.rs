@@ -155,9 +155,9 @@ async fn answer<S: Site>(
     change(site, DrChange::Accept { id, generation, attempt, objection }).await?;
     let now = find(site, &own.id)?;
     let is_refused = now.generation == generation && has_refused(&now, attempt);
-    match prepared(own, attempt).filter(|_| is_refused) {
-        Some(prepared) => site.discard_memory(prepared).await,
-        None => Ok(()),
+    match prepared(own, attempt) {
+        Some(prepared) if is_refused => site.discard_memory(prepared).await,
+        _ => Ok(()),
     }
 }
 
@@ -225,7 +225,7 @@ pub async fn plan_failover<S: Site>(
         start: choice.start,
         by: choice.by.into(),
         quarantines,
-        vms: own.vms.keys().copied().filter(|_| names_vms).collect(),
+        vms: if names_vms { own.vms.keys().copied().collect() } else { Default::default() },
     };
     let awaited = if is_stuck { *generation } else { own.next_generation() };
     Ok(Failover { source, change: Some(change), awaited })

@@ -9,13 +9,14 @@
 //! in-memory state for it, the leader aborts that switchover.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bellwether_core::dr::Role;
 use bellwether_core::{Place, State, Vm};
 use bellwether_types::{StateFileRef, VmId};
+use parking_lot::Mutex;
 
-use crate::watch::{Watch, lock};
+use crate::watch::Watch;
 
 /// A switchover stops the VMs once a recovery point has taken at most this long to send. While a slower point is sent,
 /// many new changes accumulate, which would then be sent during the downtime. After the switchover has waited for
@@ -28,7 +29,10 @@ pub const READY_MS_MAX: u64 = 30_000;
 /// The attempt number of the replication's switchover, if the replication is in the `Switching` role.
 pub fn switching(state: &State, id: &str) -> Option<u64> {
     let replication = state.dr.replications.get(id)?;
-    matches!(replication.role, Role::Switching { .. }).then_some(replication.attempt)
+    match replication.role {
+        Role::Switching { .. } => Some(replication.attempt),
+        _ => None,
+    }
 }
 
 /// The in-memory state of one switchover attempt. `M` is [`Site::Memory`](super::Site::Memory).
@@ -94,7 +98,13 @@ impl<M> Switch<M> {
 
     /// Moves to the stage `to` if the current stage is one of `from`. Returns whether it did.
     fn enter(&self, from: &[Stage], to: Stage) -> bool {
-        self.shared.update(|it| from.contains(&it.stage).then(|| it.stage = to).is_some())
+        self.shared.update(|shared| {
+            if !from.contains(&shared.stage) {
+                return false;
+            }
+            shared.stage = to;
+            true
+        })
     }
 
     pub fn begin(&self) {
@@ -198,7 +208,7 @@ pub struct LastSwitch<M>(Mutex<Option<Arc<Switch<M>>>>);
 
 impl<M> LastSwitch<M> {
     pub fn get(&self) -> Option<Arc<Switch<M>>> {
-        lock(&self.0).clone()
+        self.0.lock().clone()
     }
 
     pub fn copying(&self) -> Option<Arc<Switch<M>>> {
@@ -211,7 +221,7 @@ impl<M> LastSwitch<M> {
 
     /// Makes `switch` the replication's current switchover. Returns false if another one is under way.
     pub(super) fn replace(&self, switch: &Arc<Switch<M>>) -> bool {
-        let mut last = lock(&self.0);
+        let mut last = self.0.lock();
         let is_ahead =
             last.as_ref().is_some_and(|it| it.attempt >= switch.attempt && it.failure().is_none());
         if !is_ahead {

@@ -64,9 +64,14 @@ pub fn refusal(state: &State, replication: &Replication, cold: bool) -> Option<S
 
 /// A possibly transient reason why a switchover cannot begin yet.
 pub fn blocker(own: &Replication) -> Option<String> {
+    if own.is_unconfirmed {
+        return Some("the ownership is unconfirmed".to_owned());
+    }
     let is_settled = own.role == Role::Owner && own.to_resume.is_empty();
-    let settling = (!is_settled).then(|| "the VMs are being started".to_owned());
-    own.is_unconfirmed.then(|| "the ownership is unconfirmed".to_owned()).or(settling)
+    if !is_settled {
+        return Some("the VMs are being started".to_owned());
+    }
+    None
 }
 
 fn under_way(name: &str) -> String {

@@ -46,9 +46,10 @@ pub async fn exchange<S: Site, T>(
     let changes = {
         let state = site.state();
         for own in shared(&state, peer) {
-            let report = reports.get(&own.id).filter(|it| it.view.generation == own.generation);
-            if let Some(Report { promise_ms, .. }) = report {
-                extend_lease(site, term, (&own.id, own.generation), asked_at, *promise_ms);
+            if let Some(report) = reports.get(&own.id)
+                && report.view.generation == own.generation
+            {
+                extend_lease(site, term, &own.id, own.generation, asked_at, report.promise_ms);
             }
         }
         let mut changes = changes_from_views(&state, peer, &reports, Some(&doubted));
@@ -91,7 +92,8 @@ fn changes_from_views(
 ) -> Vec<DrChange> {
     let mut changes = Vec::new();
     for own in shared(state, peer) {
-        let (id, report) = (own.id.clone(), reports.get(&own.id));
+        let id = own.id.clone();
+        let report = reports.get(&own.id);
         let view = match report {
             Some(report) => report.view.clone(),
             // The other site was told about this replication, but no longer reports it. It may have failed over and
@@ -102,13 +104,19 @@ fn changes_from_views(
         let is_fresh = doubted.is_some_and(|doubted| doubted.contains(&id));
         if is_new(own, &view, is_fresh) {
             changes.push(DrChange::Learn { id, view, is_fresh });
-        } else if let Some(&Report { is_paused, .. }) = report.filter(|_| doubted.is_some())
+        } else if let Some(&Report { is_paused, .. }) = report
+            && doubted.is_some()
             && own.role == Role::Replica
             && view.generation == own.generation
             && is_paused != own.is_paused
         {
-            let (generation, name, settings) = (own.generation, own.name.clone(), own.settings);
-            changes.push(DrChange::Configure { id, generation, name, settings, is_paused });
+            changes.push(DrChange::Configure {
+                id,
+                generation: own.generation,
+                name: own.name.clone(),
+                settings: own.settings,
+                is_paused,
+            });
         }
     }
     changes

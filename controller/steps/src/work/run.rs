@@ -1,7 +1,6 @@
 //! Tracks one long-running task while this leader carries it out, and commits the task's steps, cancellation and end.
 
 use std::future::pending;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bellwether_core::command::Change;
@@ -11,10 +10,11 @@ use bellwether_core::tasks::work::{Operation, RESULT, Work, WorkChange, WorkStep
 use bellwether_core::{Outcome, RejectionKind, State};
 use bellwether_types::TaskId;
 use futures::future::Either;
+use parking_lot::Mutex;
 
 use crate::log::Cause::{Aborted, Refused};
 use crate::log::{Log, commit, first, until};
-use crate::watch::{Watch, lock};
+use crate::watch::Watch;
 
 const DISCONNECTED: &str = "its client, which disconnected";
 /// The age after which a user's request counts as stale, because it may no longer reflect what they want.
@@ -75,11 +75,11 @@ impl<L: Log> Run<L> {
 
     /// The task's ID. It is 0 until the task has begun, and also if the cluster version does not record the task.
     pub fn id(&self) -> TaskId {
-        lock(&self.record).id.unwrap_or(TaskId(0))
+        self.record.lock().id.unwrap_or(TaskId(0))
     }
 
     pub fn has_begun(&self) -> bool {
-        lock(&self.record).id.is_some()
+        self.record.lock().id.is_some()
     }
 
     /// Whether the work has begun as a recorded task that outlives its client.
@@ -88,7 +88,7 @@ impl<L: Log> Run<L> {
     }
 
     pub fn read<T>(&self, read: impl FnOnce(&Work) -> T) -> T {
-        read(&lock(&self.record).work)
+        read(&self.record.lock().work)
     }
 
     /// The recorded value of a completed step.
@@ -109,8 +109,8 @@ impl<L: Log> Run<L> {
         change: Option<Change>,
     ) -> Result<Outcome, StepError<L::Error>> {
         let cancelled = || {
-            let who = self.canceller(&self.log.state()).filter(|_| step.is_final);
-            who.map(|who| self.give_up(&who))
+            let who = self.canceller(&self.log.state())?;
+            if step.is_final { Some(self.give_up(&who)) } else { None }
         };
         if let Some(error) = cancelled() {
             return Err(StepError::Rejected(error));
@@ -131,11 +131,12 @@ impl<L: Log> Run<L> {
         };
         if let Outcome::Rejected(rejection) = outcome {
             let is_conflict = rejection.kind == RejectionKind::Conflict;
-            let error = is_conflict.then(cancelled).flatten().unwrap_or(L::rejected(rejection));
+            let cancellation = if is_conflict { cancelled() } else { None };
+            let error = cancellation.unwrap_or(L::rejected(rejection));
             return Err(StepError::Rejected(error));
         }
         let point = if step.is_final { "task.committed" } else { "task.step" };
-        lock(&self.record).work.record(step);
+        self.record.lock().work.record(step);
         if self.has_begun() {
             self.log.failpoint(point).await;
         }
@@ -153,7 +154,8 @@ impl<L: Log> Run<L> {
     pub fn canceller(&self, state: &State) -> Option<String> {
         let asked = || state.cluster_tasks.get(&self.id())?.work.as_ref()?.cancelled_by.clone();
         let stopped = self.stopped_by.read(Clone::clone);
-        asked().or(stopped).filter(|_| !self.read(|work| work.is_committed))
+        let who = asked().or(stopped)?;
+        if self.read(|work| work.is_committed) { None } else { Some(who) }
     }
 
     /// Cancels the task locally, without a commit.
@@ -216,7 +218,7 @@ impl<L: Log> Run<L> {
     /// The time at which an earlier leader began this task; `None` unless the task was resumed.
     pub fn first_begun_ms(&self) -> Option<u64> {
         let begun_ms = self.log.state().cluster_tasks.get(&self.id()).map(|it| it.created_at);
-        begun_ms.filter(|_| self.is_resumed)
+        if self.is_resumed { begun_ms } else { None }
     }
 
     /// Fails if this task was resumed and its request is too old. That keeps the task from moving VMs between sites

@@ -2,7 +2,7 @@
 //! operations that conflict with each other.
 
 use std::ops::Deref;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bellwether_core::command::Change;
@@ -11,11 +11,11 @@ use bellwether_core::tasks::exclusion::{Obstacle, Rule, with_remedy};
 use bellwether_core::tasks::work::{Operation, Target, Work, WorkChange};
 use bellwether_core::{Outcome, State, version};
 use bellwether_types::TaskId;
+use parking_lot::Mutex;
 
 use super::run::{Record, Run};
 use crate::log::Cause::{Aborted, Refused};
 use crate::log::{Log, commit, first, until};
-use crate::watch::lock;
 
 /// How long new work waits for conflicting work that is already ending.
 const ENDING_WAIT_MAX: Duration = Duration::from_secs(10);
@@ -67,20 +67,20 @@ fn outline(id: TaskId, subject: String, work: &Work) -> ClusterTask {
 impl<L: Log, T: Deref<Target = Run<L>>> Running<T> {
     /// Registers a task. Until it is removed, the supervisor does not treat it as orphaned.
     pub fn add(&self, task: &Arc<T>) {
-        lock(&self.tasks).push(Arc::clone(task));
+        self.tasks.lock().push(Arc::clone(task));
     }
 
     pub fn remove(&self, task: &Arc<T>) {
-        lock(&self.tasks).retain(|it| !Arc::ptr_eq(it, task));
+        self.tasks.lock().retain(|it| !Arc::ptr_eq(it, task));
         task.is_over.update(|is_over| *is_over = true);
     }
 
     pub fn find(&self, is_it: impl Fn(&Work) -> bool) -> Option<Arc<T>> {
-        lock(&self.tasks).iter().find(|task| task.read(&is_it)).cloned()
+        self.tasks.lock().iter().find(|task| task.read(&is_it)).cloned()
     }
 
     pub fn with_id(&self, id: TaskId) -> Option<Arc<T>> {
-        lock(&self.tasks).iter().find(|task| task.id() == id).cloned()
+        self.tasks.lock().iter().find(|task| task.id() == id).cloned()
     }
 
     /// Whether any work uses this target, including work that this leader inherited from an earlier one.
@@ -91,17 +91,17 @@ impl<L: Log, T: Deref<Target = Run<L>>> Running<T> {
 
     fn outlines(&self) -> Vec<ClusterTask> {
         let of = |task: &Arc<T>| {
-            let Record { id, subject, work } = &*lock(&task.record);
+            let Record { id, subject, work } = &*task.record.lock();
             outline(id.unwrap_or(TaskId(0)), subject.clone(), work)
         };
-        lock(&self.tasks).iter().map(of).collect()
+        self.tasks.lock().iter().map(of).collect()
     }
 
     /// Finds the first conflict that makes `work` wait or be refused, whichever `rule` selects. The conflict can be
     /// with a task, or with a request that is still being committed (a `Reservation`).
     pub fn obstacle(&self, log: &L, work: &Work, rule: Rule) -> Option<Obstacle> {
         let mut local = self.outlines();
-        local.extend(lock(&self.reserved).iter().filter_map(|it| it.upgrade().as_deref().cloned()));
+        local.extend(self.reserved.lock().iter().filter_map(|it| it.upgrade().as_deref().cloned()));
         log.state().obstacle((work, rule), &local)
     }
 
@@ -129,7 +129,8 @@ impl<L: Log, T: Deref<Target = Run<L>>> Running<T> {
         work.request.take_if(|_| !run.keeps_running);
         let recorded = match run.log.state().version {
             version::TASKS.. => Some(work),
-            _ => work.operation.is_copy().then(|| work.for_version_2()),
+            _ if work.operation.is_copy() => Some(work.for_version_2()),
+            _ => None,
         };
         let id = match recorded {
             None => TaskId(0),
@@ -141,16 +142,16 @@ impl<L: Log, T: Deref<Target = Run<L>>> Running<T> {
                 }
             }
         };
-        lock(&run.record).id = Some(id);
+        run.record.lock().id = Some(id);
         Ok(())
     }
 
     fn admit(&self, run: &Run<L>, subject: &str, work: &Work) -> Result<(), Obstacle> {
-        let _turn = lock(&self.admission);
+        let _turn = self.admission.lock();
         if let Some(obstacle) = self.obstacle(&run.log, work, Rule::Refused) {
             return Err(obstacle);
         }
-        *lock(&run.record) = Record { id: None, subject: subject.into(), work: work.clone() };
+        *run.record.lock() = Record { id: None, subject: subject.into(), work: work.clone() };
         Ok(())
     }
 
@@ -181,14 +182,14 @@ impl<L: Log, T: Deref<Target = Run<L>>> Running<T> {
         target: Target,
     ) -> Result<Reservation, L::Error> {
         let work = Work { operation, targets: [target].into(), ..Work::default() };
-        let _turn = lock(&self.admission);
+        let _turn = self.admission.lock();
         let local = self.outlines();
         if let Some(obstacle) = log.state().obstacle((&work, Rule::Refused), &local) {
             return Err(refused::<L>(&obstacle));
         }
         let outline =
             Arc::new(outline(TaskId(0), "a request that is being committed".into(), &work));
-        let mut reserved = lock(&self.reserved);
+        let mut reserved = self.reserved.lock();
         reserved.retain(|it| it.strong_count() > 0);
         reserved.push(Arc::downgrade(&outline));
         Ok(Reservation { _outline: outline })

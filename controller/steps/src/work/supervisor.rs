@@ -70,17 +70,24 @@ fn unattended<L: Log, T: Deref<Target = Run<L>>>(
     // is removed only after its end is committed. So the new state shows it as ended, and it is not mistaken for an
     // active task that nothing runs.
     let state = log.state();
-    let is_left = |task: &&ClusterTask| ids.contains(&task.id) && !state.is_recovering();
-    state.active_cluster_tasks().filter(is_left).cloned().collect()
+    if state.is_recovering() {
+        return Vec::new();
+    }
+    state.active_cluster_tasks().filter(|task| ids.contains(&task.id)).cloned().collect()
 }
 
 /// Ends a task that has no running job and cannot be resumed. The task fails as interrupted, unless it has already
 /// committed its result; in that case `apply` records it as successful.
 async fn end<L: Log>(log: &L, task: &ClusterTask) {
-    let (task, outcome, result) = (task.id, Err(interrupted(task)), Vec::new());
-    let end = WorkChange::End { task, outcome, is_cancelled: false, is_reported: false, result };
+    let end = WorkChange::End {
+        task: task.id,
+        outcome: Err(interrupted(task)),
+        is_cancelled: false,
+        is_reported: false,
+        result: Vec::new(),
+    };
     if let Err(error) = commit(log, Change::Work(end)).await {
-        tracing::warn!(task = task.0, error = L::text(&error), "cannot end an interrupted task");
+        tracing::warn!(task = task.id.0, error = L::text(&error), "cannot end an interrupted task");
     }
 }
 
@@ -90,22 +97,33 @@ pub fn abandoned_volumes(
     log: &impl Log,
     is_held: impl Fn(&str) -> bool,
 ) -> Vec<(String, VolumeState)> {
-    let paths: Vec<String> = {
-        let state = log.state();
-        let unready = state.catalog.volumes.iter().filter(|(_, it)| it.state != VolumeState::Ready);
-        unready.map(|(path, _)| path.clone()).filter(|it| !is_held(it)).collect()
-    };
+    let mut paths = Vec::new();
+    for (path, volume) in &log.state().catalog.volumes {
+        if volume.state != VolumeState::Ready && !is_held(path) {
+            paths.push(path.clone());
+        }
+    }
     // Read the state again, because a request may have completed a volume and stopped holding it since the first read.
     // A request holds its volume until the completion is committed, so the new state shows such a volume as complete.
     let state = log.state();
-    let with_state = |path: String| Some((path.clone(), state.catalog.volumes.get(&path)?.state));
-    let is_abandoned = |(path, stage): &(String, VolumeState)| match stage {
-        _ if state.is_being_moved(path) => false,
-        VolumeState::Ready => false,
-        // A volume that is being deleted counts as abandoned even if a task uses it. Only one that is being created is
-        // left to its task.
-        VolumeState::Deleting => true,
-        VolumeState::Creating => state.tasks_using(Target::Volume(path.clone())).next().is_none(),
-    };
-    paths.into_iter().filter_map(with_state).filter(is_abandoned).collect()
+    let mut abandoned = Vec::new();
+    for path in paths {
+        let Some(volume) = state.catalog.volumes.get(&path) else { continue };
+        if state.is_being_moved(&path) {
+            continue;
+        }
+        let is_abandoned = match volume.state {
+            VolumeState::Ready => false,
+            // A volume that is being deleted counts as abandoned even if a task uses it. Only one that is being created
+            // is left to its task.
+            VolumeState::Deleting => true,
+            VolumeState::Creating => {
+                state.tasks_using(Target::Volume(path.clone())).next().is_none()
+            }
+        };
+        if is_abandoned {
+            abandoned.push((path, volume.state));
+        }
+    }
+    abandoned
 }

@@ -208,7 +208,10 @@ impl<'a> PreCopy<'a> {
 
     /// The next prefetch command, with up to [`PIECES_MAX`] of the waiting pieces.
     fn next_load(&mut self) -> Option<Load<'a>> {
-        let attempt = self.load_at.filter(|_| !self.waiting.is_empty())?;
+        if self.waiting.is_empty() {
+            return None;
+        }
+        let attempt = self.load_at?;
         let count = self.waiting.len().min(PIECES_MAX);
         self.asked += count as u64;
         self.asked_at = Some(Instant::now());
@@ -229,11 +232,15 @@ impl<'a> PreCopy<'a> {
             ("bandwidth_bytes_per_s", last.bandwidth_bytes_per_s),
             ("predicted_outage_us", last.outage_us),
         ];
-        let reading = [("held_back_us", last.held_back_us), ("pieces_left_out", self.left_out)];
-        let parts = parts.into_iter().chain(reading.into_iter().filter(|_| !self.is_direct));
-        let slowed = Some(("slowed_percent", u64::from(last.slowed_percent)));
-        let parts = parts.chain(slowed.filter(|(_, percent)| *percent > 0));
-        parts.map(|(name, value)| (name.to_owned(), value)).collect()
+        let mut parts = Vec::from(parts);
+        if !self.is_direct {
+            parts.push(("held_back_us", last.held_back_us));
+            parts.push(("pieces_left_out", self.left_out));
+        }
+        if last.slowed_percent > 0 {
+            parts.push(("slowed_percent", u64::from(last.slowed_percent)));
+        }
+        parts.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
     }
 }
 
