@@ -130,7 +130,8 @@ fn members(
         }
         ids.insert(vm.id);
     }
-    let subjects = subjects(state, &ids).map_err(Error::refused)?;
+    let subjects =
+        subjects(state, &ids).map_err(|obstacle| Error::refused(obstacle.to_string()))?;
     let name = match (request.group.as_str(), subjects.as_slice()) {
         ("", [only]) => only.vm.spec.name.clone(),
         ("", _) => {
@@ -212,16 +213,17 @@ pub async fn describe_files(
     vms: &BTreeSet<VmId>,
 ) -> Result<Vec<v1::ReplicaVm>, Error> {
     let replica = jobs::replica_ref(&controller.state(), replication)?;
-    let subjects = subjects(&controller.state(), vms).map_err(Error::aborted)?;
+    let subjects = subjects(&controller.state(), vms)
+        .map_err(|obstacle| Error::aborted(obstacle.to_string()))?;
     let mut senders = start(controller, &replica, &subjects).await?;
     Ok(survey(&mut senders, &subjects).await?.0)
 }
 
 /// Whether an error is a refusal by the other site, which means that nothing has changed there.
-pub fn is_refusal(status: &Error) -> bool {
+pub fn is_refusal(error: &Error) -> bool {
     use ErrorKind::{AlreadyExists, Invalid, NotFound, Refused};
-    matches!(status.kind(), AlreadyExists | Refused | Invalid | NotFound)
-        || matches!(status.kind(), ErrorKind::Denied | ErrorKind::Exhausted)
+    matches!(error.kind(), AlreadyExists | Refused | Invalid | NotFound)
+        || matches!(error.kind(), ErrorKind::Denied | ErrorKind::Exhausted)
 }
 
 /// Asks the other site to create the replica. `Ok(Err(_))` means that the site refused. `Err(_)` means that it is

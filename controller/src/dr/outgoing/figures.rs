@@ -27,16 +27,15 @@ pub struct Figures {
     pub has_point: Option<bool>,
     /// When the replica's newest point was requested.
     pub point_ms: Option<u64>,
-    /// The last point that this leader sent: the time at which it was requested, and its VMs. The VMs' lists of
-    /// possibly changed blocks are left out.
-    pub last_sent: Option<(u64, Vec<v1::ReplicaVm>)>,
+    /// The last point that this leader sent.
+    pub last_sent: Option<SentPoint>,
     /// The total size of the current point's possibly changed blocks, and how many of those bytes have been processed.
     pub backlog_bytes: u64,
     pub done_bytes: u64,
     pub link: Meter,
     /// The part of `link` that bypassed the leaders, and the time until which that is not tried again.
     pub direct_bytes: u64,
-    pub relayed_until_ms: u64,
+    pub relayed_until_ms: Option<u64>,
     pub changed: Meter,
     pub demand: Demand,
     pub pace: Pace,
@@ -48,6 +47,13 @@ pub struct Figures {
     pub frozen_ms: Option<u64>,
     pub comparisons_asked: u64,
     pub comparisons_done: u64,
+}
+
+pub struct SentPoint {
+    /// When the point was requested.
+    pub asked_ms: u64,
+    /// The point's VMs, without their lists of possibly changed blocks.
+    pub vms: Vec<v1::ReplicaVm>,
 }
 
 /// The guests' write rate, and the link bandwidth that it needs after compression.
@@ -65,8 +71,14 @@ impl Figures {
     /// When the guests are to be frozen next; `None` for never.
     pub fn freeze_due_ms(&self, settings: &Settings) -> Option<u64> {
         let interval_ms = settings.freeze_interval_s.saturating_mul(1_000);
-        let due_ms = self.frozen_ms.map_or(0, |frozen_ms| frozen_ms.saturating_add(interval_ms));
-        (interval_ms > 0).then_some(due_ms)
+        if interval_ms == 0 {
+            return None;
+        }
+        match self.frozen_ms {
+            Some(frozen_ms) => Some(frozen_ms.saturating_add(interval_ms)),
+            // The first freeze is due at once.
+            None => Some(0),
+        }
     }
 
     /// When the next point is due, given that the previous point was requested at `asked_ms`.
@@ -146,11 +158,13 @@ impl Line {
             // Add the time that this frame waited for the link. If frames of several streams waited at once, count the
             // overlap only once.
             self.sample_us += to_us.saturating_sub(from_us.max(self.waited_until_us));
-            (self.sample_bytes, self.waited_until_us) = (self.sample_bytes + bytes, to_us);
+            self.sample_bytes += bytes;
+            self.waited_until_us = to_us;
         }
         if self.sample_us >= SAMPLE_US_MIN && self.sample_bytes >= SAMPLE_BYTES_MIN {
             self.measured_bytes_per_s = per_s(self.sample_bytes, self.sample_us / 1_000);
-            (self.sample_bytes, self.sample_us) = (0, 0);
+            self.sample_bytes = 0;
+            self.sample_us = 0;
         } else if self.measured_bytes_per_s > 0 {
             // The bandwidth is measured only while frames wait for the link. If the link has become faster, they no
             // longer wait, and the estimate would stay too low. So raise it to the rate at which data is being sent.

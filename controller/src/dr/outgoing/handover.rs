@@ -11,7 +11,7 @@ use futures::future::try_join3;
 use futures::stream::FuturesUnordered;
 use tokio::sync::mpsc;
 
-use super::sender::{Subject, confused, next_frame, subjects};
+use super::sender::{Subject, next_frame, subjects, unexpected_output};
 use super::status::capacity;
 use super::stream::{Stream, input};
 use super::switch::{Switch, next_pieces};
@@ -29,8 +29,8 @@ pub async fn run(stream: &Stream) -> Result<(), Error> {
     let site = Leading::of(controller);
     let Some(switch) = steps::await_copying(&site, replication).await? else { return Ok(()) };
     let subjects = subjects(&controller.state(), replication.vms.keys());
-    let subjects = subjects.map_err(Error::aborted)?;
-    let capacity = capacity(controller, replication).map_or(0, |it| it.bytes_per_s);
+    let subjects = subjects.map_err(|obstacle| Error::aborted(obstacle.to_string()))?;
+    let capacity = capacity(controller, replication).map(|it| it.bytes_per_s);
     let disks_bytes_per_s = stream.flow.figures().demand.link_bytes_per_s;
     let running = subjects.iter().filter(|subject| subject.is_running());
     let all_mib: u64 = running.map(|subject| subject.vm.spec.memory_mib).sum();
@@ -38,7 +38,7 @@ pub async fn run(stream: &Stream) -> Result<(), Error> {
     // not do: with many futures, it reports a failure only after all earlier futures have finished.
     let members = FuturesUnordered::new();
     for subject in &subjects {
-        let share = (subject.vm.spec.memory_mib, all_mib);
+        let share = MemoryShare { own_mib: subject.vm.spec.memory_mib, all_mib };
         let rate = pre_copy_rate(capacity, disks_bytes_per_s, share);
         let memory = send_memory(stream, &switch, subject, rate);
         members.push(steps::hand_over(&site, &switch, &subject.vm, memory));
@@ -46,14 +46,21 @@ pub async fn run(stream: &Stream) -> Result<(), Error> {
     members.try_collect().await
 }
 
+/// The memory of one VM, and of all running VMs of its switchover.
+#[derive(Clone, Copy)]
+struct MemoryShare {
+    own_mib: u64,
+    all_mib: u64,
+}
+
 /// The expected rate of a VM's pre-copy over the link, which is used to predict the downtime. The VMs share the
-/// bandwidth that disk replication leaves free, in proportion to their memory sizes.
-fn pre_copy_rate(capacity: u64, disks_bytes_per_s: u64, (own_mib, all_mib): (u64, u64)) -> u64 {
+/// bandwidth that disk replication leaves free, in proportion to their memory sizes. Returns 0, which the VMM takes as
+/// no limit, if the link's capacity is unknown.
+fn pre_copy_rate(capacity: Option<u64>, disks_bytes_per_s: u64, share: MemoryShare) -> u64 {
+    let Some(capacity) = capacity else { return 0 };
     let free = capacity.saturating_sub(disks_bytes_per_s).max(capacity / 2);
-    match capacity {
-        0 => 0,
-        _ => (free / all_mib.max(1)).saturating_mul(own_mib).max(PRE_COPY_BYTES_PER_S_MIN),
-    }
+    let per_mib = free / share.all_mib.max(1);
+    per_mib.saturating_mul(share.own_mib).max(PRE_COPY_BYTES_PER_S_MIN)
 }
 
 async fn send_memory(
@@ -68,10 +75,12 @@ async fn send_memory(
     let storage = storage.path.display().to_string();
     let job = Job::Mirror(v1::MirrorJob { vm_id: vm.id.to_string(), state_key, storage });
     let mut mover = subject.start(&stream.controller, job).await?;
-    switch.update(vm.id, |it| {
-        (it.memory.total_bytes, it.memory.bytes_per_s) = (vm.spec.memory_mib << 20, bytes_per_s);
+    switch.update(vm.id, |member| {
+        member.memory.total_bytes = vm.spec.memory_mib << 20;
+        member.memory.bytes_per_s = bytes_per_s;
     });
-    let (sealing, feeding) = (steps::seal(&site, switch, vm), feed(switch, vm.id, mover.sender()));
+    let sealing = steps::seal(&site, switch, vm);
+    let feeding = feed(switch, vm.id, mover.sender());
     try_join3(sealing, feeding, relay(stream, switch, vm, &mut mover)).await.map(drop)
 }
 
@@ -100,7 +109,7 @@ async fn relay(stream: &Stream, switch: &Switch, vm: &Vm, mover: &mut Mover) -> 
             Kind::Mark(_) if !switch.is_copying() => {}
             mark @ Kind::Mark(_) => stream.send(mark).await?,
             sealed @ Kind::Sealed(_) => return stream.send(sealed).await,
-            _ => return Err(confused(&vm.spec.name)),
+            _ => return Err(unexpected_output(&vm.spec.name)),
         }
     }
 }
@@ -112,9 +121,11 @@ mod tests {
     #[test]
     fn vms_share_the_bandwidth_that_the_disks_leave_free() {
         const MIB: u64 = 1 << 20;
-        assert_eq!(pre_copy_rate(0, MIB, (64, 64)), 0, "an unknown link is no limit");
-        assert_eq!(pre_copy_rate(40 * MIB, 8 * MIB, (256, 1024)), 8 * MIB);
-        assert_eq!(pre_copy_rate(40 * MIB, 90 * MIB, (64, 64)), 20 * MIB);
-        assert_eq!(pre_copy_rate(1, 0, (64, 64)), PRE_COPY_BYTES_PER_S_MIN);
+        let all = MemoryShare { own_mib: 64, all_mib: 64 };
+        let quarter = MemoryShare { own_mib: 256, all_mib: 1024 };
+        assert_eq!(pre_copy_rate(None, MIB, all), 0, "an unknown link is no limit");
+        assert_eq!(pre_copy_rate(Some(40 * MIB), 8 * MIB, quarter), 8 * MIB);
+        assert_eq!(pre_copy_rate(Some(40 * MIB), 90 * MIB, all), 20 * MIB);
+        assert_eq!(pre_copy_rate(Some(1), 0, all), PRE_COPY_BYTES_PER_S_MIN);
     }
 }

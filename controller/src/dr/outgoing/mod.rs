@@ -194,7 +194,10 @@ pub fn settings(old: Settings, patch: Option<&v1::ReplicationSettings>) -> Resul
         freeze_interval_s: patch.freeze_interval_s.unwrap_or(old.freeze_interval_s),
         are_backups_optional: patch.require_backups.map_or(old.are_backups_optional, |it| !it),
     };
-    new.problem().map_or(Ok(new), |problem| Err(Error::invalid(problem)))
+    match new.problem() {
+        Some(problem) => Err(Error::invalid(problem)),
+        None => Ok(new),
+    }
 }
 
 /// The settings that an owner has sent, as far as this cluster's version can record them.

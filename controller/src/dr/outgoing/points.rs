@@ -6,6 +6,7 @@
 //!    \--------+----------------------------------------------/
 //! ```
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bellwether_controller_steps::dr as steps;
@@ -17,9 +18,9 @@ use bellwether_replica::wire::unpack_blocks;
 use futures::future::try_join_all;
 use tokio::time::timeout;
 
-use super::figures::{Demand, per_s};
+use super::figures::{Demand, SentPoint, per_s};
 use super::sender::{Sender, Subject, describe_memory, subjects};
-use super::stream::Stream;
+use super::stream::{PointKind, Stream};
 use super::switch::Switch;
 use crate::base::commit::{Leading, until};
 use crate::base::error::{Error, ErrorKind};
@@ -59,7 +60,8 @@ impl steps::Points<Leading> for Points<'_> {
     type Subject = Subject;
 
     fn subjects(&self) -> Result<Vec<Subject>, String> {
-        subjects(&self.stream.controller.state(), self.stream.replication.vms.keys())
+        let found = subjects(&self.stream.controller.state(), self.stream.replication.vms.keys());
+        found.map_err(|obstacle| obstacle.to_string())
     }
 
     async fn await_turn(&mut self) -> Result<Vec<Subject>, Error> {
@@ -74,7 +76,7 @@ impl steps::Points<Leading> for Points<'_> {
             let _due_or_asked_for = timeout(pause, flow.wake.notified()).await;
             let possible = until(&stream.controller, |state| {
                 let found = subjects(state, replication.vms.keys());
-                flow.figures().obstacle = found.as_ref().err().cloned();
+                flow.figures().obstacle = found.as_ref().err().map(ToString::to_string);
                 found.ok()
             });
             possible.await
@@ -105,21 +107,27 @@ impl Points<'_> {
     /// longer matches its description in `subjects` after the capture, this sends nothing and returns false.
     async fn take(&mut self, subjects: &[Subject], ending: Option<&Switch>) -> Result<bool, Error> {
         let stream = self.stream;
-        subjects.iter().try_for_each(|it| stream.check_encryption(&it.vm))?;
+        for subject in subjects {
+            stream.check_encryption(&subject.vm)?;
+        }
+        let kind = if ending.is_some() { PointKind::Final } else { PointKind::Regular };
         let (comparisons, link_bytes) = {
             let figures = stream.flow.figures();
             (figures.comparisons_asked, figures.link.total)
         };
-        let Some(mut vms) = self.capture(subjects, ending.is_some()).await? else {
+        let Some(mut vms) = self.capture(subjects, kind).await? else {
             return Ok(false);
         };
-        for (vm, subject) in vms.iter_mut().zip(subjects).filter(|_| ending.is_some()) {
-            describe_memory(&subject.vm, vm);
+        if kind == PointKind::Final {
+            for (vm, subject) in vms.iter_mut().zip(subjects) {
+                describe_memory(&subject.vm, vm);
+            }
         }
         let attempt = ending.map_or(0, |switch| switch.attempt);
         let begin = v1::ReplicaPoint { vms: vms.clone(), attempt, ..<_>::default() };
         self.note_backlog(&mut vms);
-        if ending.is_some_and(|it| !it.cold)
+        if let Some(switch) = ending
+            && !switch.cold
             && stream.flow.figures().backlog_bytes > FINAL_BYTES_MAX
         {
             return Err(Error::aborted(
@@ -136,8 +144,10 @@ impl Points<'_> {
         if let Some(switch) = ending {
             switch.all_sent().await;
         }
-        subjects.iter().try_for_each(|subject| subject.check_rested(&stream.controller.state()))?;
-        stream.commit(stream.now_ms() - self.asked_ms, ending.is_some()).await?;
+        for subject in subjects {
+            subject.check_rested(&stream.controller.state())?;
+        }
+        stream.commit(stream.now_ms() - self.asked_ms, kind).await?;
         self.note_demand(changed_bytes, link_bytes);
         self.note_commit(vms, comparisons);
         Ok(true)
@@ -148,21 +158,21 @@ impl Points<'_> {
     async fn capture(
         &mut self,
         subjects: &[Subject],
-        is_final: bool,
+        kind: PointKind,
     ) -> Result<Option<Vec<v1::ReplicaVm>>, Error> {
         let stream = self.stream;
         // The guests wait for the final point, so they are better served by a switchover that fails at once.
-        let mut retries = if is_final { 0 } else { CUT_RETRIES_MAX };
+        let mut retries = if kind == PointKind::Final { 0 } else { CUT_RETRIES_MAX };
         let frozen_ms = stream.flow.figures().frozen_ms;
         loop {
             self.ensure_senders(subjects).await?;
-            let captured = self.cut(subjects, is_final).await;
+            let captured = self.cut(subjects, kind).await;
             let is_current = subjects.iter().all(|it| it.is_current(&stream.controller.state()));
             match captured {
                 Ok(vms) if is_current => return Ok(Some(vms)),
                 Ok(_) => {}
-                Err(status) if status.kind() == ErrorKind::Aborted && retries > 0 => {
-                    tracing::warn!(error = status.message(), "a recovery point was interrupted");
+                Err(error) if error.kind() == ErrorKind::Aborted && retries > 0 => {
+                    tracing::warn!(error = error.message(), "a recovery point was interrupted");
                     bellwether_failpoint::hold("point-interrupted").await;
                     retries -= 1;
                     // A freeze that was due is still due. The last attempt does without, in case it is the obstacle.
@@ -170,11 +180,11 @@ impl Points<'_> {
                         stream.flow.figures().frozen_ms = frozen_ms;
                     }
                 }
-                Err(status) => return Err(status),
+                Err(error) => return Err(error),
             }
             // Ending the send jobs is the only way to make them release what they have captured.
             self.senders.clear();
-            stream.routes.lock().clear();
+            stream.mover_inputs.lock().clear();
             if !is_current {
                 return Ok(None);
             }
@@ -185,28 +195,25 @@ impl Points<'_> {
     async fn ensure_senders(&mut self, subjects: &[Subject]) -> Result<(), Error> {
         let stream = self.stream;
         let replica = jobs::replica_ref(&stream.controller.state(), &stream.replication)?;
-        let (replica, mut old) = (&replica, std::mem::take(&mut self.senders).into_iter());
+        let replica = &replica;
+        let mut old = std::mem::take(&mut self.senders).into_iter();
         let mut starts = Vec::new();
         for subject in subjects {
             let kept = old.next().filter(|sender| sender.serves(subject));
             starts.push(async move {
-                match kept {
-                    Some(sender) => Ok(sender),
-                    None => {
-                        Sender::start(
-                            &stream.controller,
-                            replica,
-                            subject,
-                            stream.direct.get().cloned(),
-                        )
-                        .await
-                    }
+                if let Some(sender) = kept {
+                    return Ok(sender);
                 }
+                let direct_target = stream.direct_target.get().cloned();
+                Sender::start(&stream.controller, replica, subject, direct_target).await
             });
         }
         self.senders = try_join_all(starts).await?;
-        let ids = subjects.iter().map(|subject| subject.vm.id.to_string());
-        *stream.routes.lock() = ids.zip(self.senders.iter().map(Sender::route)).collect();
+        let mut inputs = BTreeMap::new();
+        for (subject, sender) in subjects.iter().zip(&self.senders) {
+            inputs.insert(subject.vm.id.to_string(), sender.mover_input());
+        }
+        *stream.mover_inputs.lock() = inputs;
         Ok(())
     }
 
@@ -215,17 +222,23 @@ impl Points<'_> {
     async fn cut(
         &mut self,
         subjects: &[Subject],
-        is_final: bool,
+        kind: PointKind,
     ) -> Result<Vec<v1::ReplicaVm>, Error> {
         self.asked_ms = self.stream.now_ms();
-        let shared = if is_final { v1::CutRequest::default() } else { self.extras() };
+        let shared = match kind {
+            PointKind::Regular => self.extras(),
+            PointKind::Final => v1::CutRequest::default(),
+        };
         let is_group = subjects.iter().filter(|subject| subject.is_running()).count() > 1;
         let mut group = Vec::new();
         for (sender, subject) in self.senders.iter_mut().zip(subjects) {
-            let (vm_id, in_group) = (subject.vm.id.to_string(), is_group && subject.is_running());
+            let vm_id = subject.vm.id.to_string();
+            let in_group = is_group && subject.is_running();
             let base = self.base.iter().filter(|file| file.vm_id == vm_id).cloned().collect();
             sender.cut(subject, v1::CutRequest { base, in_group, ..shared.clone() }).await;
-            group.extend(in_group.then_some(sender));
+            if in_group {
+                group.push(sender);
+            }
         }
         for stage in [BackupStage::Prepared, BackupStage::Frozen, BackupStage::Cut] {
             let arrivals = try_join_all(group.iter_mut().map(|sender| sender.reach(stage)));
@@ -263,24 +276,27 @@ impl Points<'_> {
             let candidates = unpack_blocks(&std::mem::take(&mut file.candidates), file.bytes);
             // Every point lists the read-only files, but a replica needs them only once, so count them only for the
             // first copy.
-            if file.slot.is_some() || self.base.is_empty() {
-                backlog_bytes += candidates.map_or(0, |blocks| blocks.bytes()).min(file.bytes);
+            if (file.slot.is_some() || self.base.is_empty())
+                && let Ok(blocks) = candidates
+            {
+                backlog_bytes += blocks.bytes().min(file.bytes);
             }
         }
         let mut figures = self.stream.flow.figures();
-        (figures.backlog_bytes, figures.done_bytes) = (backlog_bytes, 0);
+        figures.backlog_bytes = backlog_bytes;
+        figures.done_bytes = 0;
     }
 
     /// Updates the guests' write rate and the bandwidth that it needs, from the size of a point. A point holds the
     /// guests' writes since the previous point. Nothing is updated during a switchover, because that also sends memory
     /// over the link.
     fn note_demand(&self, changed_bytes: u64, link_bytes_before: u64) {
-        let Some(previous_ms) =
-            self.committed_ms.filter(|_| self.stream.flow.switch.copying().is_none())
-        else {
+        let Some(previous_ms) = self.committed_ms else { return };
+        if self.stream.flow.switch.copying().is_some() {
             return;
-        };
-        let (mut figures, elapsed_ms) = (self.stream.flow.figures(), self.asked_ms - previous_ms);
+        }
+        let mut figures = self.stream.flow.figures();
+        let elapsed_ms = self.asked_ms - previous_ms;
         figures.demand = Demand {
             written_bytes_per_s: per_s(changed_bytes, elapsed_ms),
             link_bytes_per_s: per_s(figures.link.total - link_bytes_before, elapsed_ms),
@@ -290,19 +306,26 @@ impl Points<'_> {
     fn note_commit(&mut self, vms: Vec<v1::ReplicaVm>, comparisons: u64) {
         self.base.clear();
         for vm in &vms {
-            self.base.extend(vm.files.iter().map(|file| v1::FileBase {
-                vm_id: vm.vm_id.clone(),
-                name: file.name.clone(),
-                token: file.token.clone(),
-                also: Vec::new(),
-            }));
+            for file in &vm.files {
+                self.base.push(v1::FileBase {
+                    vm_id: vm.vm_id.clone(),
+                    name: file.name.clone(),
+                    token: file.token.clone(),
+                    also: Vec::new(),
+                });
+            }
         }
-        self.senders.iter_mut().for_each(|sender| sender.follows = true);
+        for sender in &mut self.senders {
+            sender.follows = true;
+        }
         self.committed_ms = Some(self.asked_ms);
         self.stream.controller.part::<Problems>().clear(&self.stream.replication.id);
         let mut figures = self.stream.flow.figures();
-        (figures.has_point, figures.point_ms) = (Some(true), self.committed_ms);
-        (figures.backlog_bytes, figures.done_bytes) = (0, 0);
-        (figures.last_sent, figures.comparisons_done) = (Some((self.asked_ms, vms)), comparisons);
+        figures.has_point = Some(true);
+        figures.point_ms = self.committed_ms;
+        figures.backlog_bytes = 0;
+        figures.done_bytes = 0;
+        figures.last_sent = Some(SentPoint { asked_ms: self.asked_ms, vms });
+        figures.comparisons_done = comparisons;
     }
 }

@@ -1,7 +1,7 @@
 //! The `SendJob` of one VM, and what a point records of that VM.
 
 use bellwether_core::dr::Role;
-use bellwether_core::{Desired, Node, Place, Runner, State, Step, Vm};
+use bellwether_core::{Desired, Node, Place, Rejection, Runner, State, Step, Vm};
 use bellwether_proto::v1;
 use bellwether_proto::v1::BackupStage;
 use bellwether_proto::v1::replica_frame::Kind;
@@ -29,23 +29,37 @@ pub struct Subject {
     described: v1::ReplicaVm,
 }
 
-/// Returns the VMs to include in a point, or the reason why no point can be taken now.
+/// Why no point of a VM can be taken now.
+#[derive(Debug, thiserror::Error)]
+pub enum Obstacle {
+    #[error("VM {0} was deleted")]
+    Deleted(VmId),
+    /// The VM's disks are being restored or reverted.
+    #[error("{}", .0.text)]
+    DisksIncomplete(Rejection),
+    #[error("VM {name} is being reverted to a checkpoint")]
+    Reverting { name: String },
+    #[error("the node of VM {name} is unreachable")]
+    NodeUnreachable { name: String },
+    /// A task is changing the VM's VMM or its devices.
+    #[error("{description}")]
+    Busy { description: String },
+}
+
+/// Returns the VMs to include in a point.
 pub fn subjects<'a>(
     state: &State,
     ids: impl IntoIterator<Item = &'a VmId>,
-) -> Result<Vec<Subject>, String> {
+) -> Result<Vec<Subject>, Obstacle> {
     ids.into_iter().map(|id| Subject::of(state, *id)).collect()
 }
 
-fn obstacle(state: &State, vm: &Vm) -> Option<String> {
+fn check_capturable(state: &State, vm: &Vm) -> Result<(), Obstacle> {
     let name = &vm.spec.name;
-    if let Err(refused) =
-        vm.check_not_restoring("replicate").and_then(|()| vm.check_not_reverting())
-    {
-        return Some(refused.text);
-    }
+    vm.check_not_restoring("replicate").map_err(Obstacle::DisksIncomplete)?;
+    vm.check_not_reverting().map_err(Obstacle::DisksIncomplete)?;
     if vm.coming_back().is_some() {
-        return Some(format!("VM {name} is being reverted to a checkpoint"));
+        return Err(Obstacle::Reverting { name: name.clone() });
     }
     let is_lost = match &vm.place {
         Place::Runner(runner) => !state.nodes.get(&runner.node).is_some_and(Node::is_online),
@@ -53,11 +67,15 @@ fn obstacle(state: &State, vm: &Vm) -> Option<String> {
         Place::Stopped | Place::Sealed { .. } => false,
     };
     if is_lost {
-        return Some(format!("the node of VM {name} is unreachable"));
+        return Err(Obstacle::NodeUnreachable { name: name.clone() });
     }
-    let task = state.tasks.get(&state.blocking_task(vm)?)?;
-    let is_busy = !allows_point(vm.place.runner().is_some(), &task.step);
-    is_busy.then(|| state.busy_text(name, task.id))
+    if let Some(id) = state.blocking_task(vm)
+        && let Some(task) = state.tasks.get(&id)
+        && !allows_point(vm.place.runner().is_some(), &task.step)
+    {
+        return Err(Obstacle::Busy { description: state.busy_text(name, task.id) });
+    }
+    Ok(())
 }
 
 /// Whether a point can be taken while the VM's task is at this step. That is possible if the step changes neither the
@@ -83,9 +101,9 @@ pub fn describe_memory(vm: &Vm, described: &mut v1::ReplicaVm) {
         described.processor = vm.shown.as_ref().map(v1::Processor::from);
         described.needs = vm.needs.iter().cloned().collect();
         // A site of release 0.2 would ignore the revision in the record.
-        described.needs.extend(
-            vm.spec.is_revised().then(|| bellwether_types::capability::MACHINE_REVISION_2.into()),
-        );
+        if vm.spec.is_revised() {
+            described.needs.push(bellwether_types::capability::MACHINE_REVISION_2.into());
+        }
     }
 }
 
@@ -96,9 +114,9 @@ impl AsRef<Vm> for Subject {
 }
 
 impl Subject {
-    pub fn of(state: &State, id: VmId) -> Result<Self, String> {
-        let vm = state.vms.get(&id).ok_or_else(|| format!("VM {id} was deleted"))?;
-        obstacle(state, vm).map_or(Ok(()), Err)?;
+    pub fn of(state: &State, id: VmId) -> Result<Self, Obstacle> {
+        let vm = state.vms.get(&id).ok_or(Obstacle::Deleted(id))?;
+        check_capturable(state, vm)?;
         let runs = match state.replication_of(id).map(|replication| &replication.role) {
             Some(Role::Switching { ran }) => ran.contains(&id),
             _ => vm.desired == Desired::Running,
@@ -126,13 +144,14 @@ impl Subject {
     /// Whether the VM is unchanged since this description was made. If so, the description matches the disks that were
     /// captured in the meantime.
     pub fn is_current(&self, state: &State) -> bool {
-        state.vms.get(&self.vm.id).is_some_and(|now| {
-            let (old, new) = (&self.vm.spec, &now.spec);
-            obstacle(state, now).is_none()
-                && now.place.runner() == self.vm.place.runner()
-                && (&new.disks, &new.nics) == (&old.disks, &old.nics)
-                && (&new.kernel, &new.initrd) == (&old.kernel, &old.initrd)
-        })
+        let Some(now) = state.vms.get(&self.vm.id) else { return false };
+        let (old, new) = (&self.vm.spec, &now.spec);
+        check_capturable(state, now).is_ok()
+            && now.place.runner() == self.vm.place.runner()
+            && new.disks == old.disks
+            && new.nics == old.nics
+            && new.kernel == old.kernel
+            && new.initrd == old.initrd
     }
 
     /// For a VM that is not running, checks that its files cannot have changed since the point was requested. For a
@@ -172,8 +191,13 @@ impl Sender {
         subject: &Subject,
         direct: Option<v1::MigrationTarget>,
     ) -> Result<Self, Error> {
-        let (vm, replica, runs_here) = (&subject.vm, Some(replica.clone()), subject.is_running());
-        let job = Job::Send(v1::SendJob { replica, vm_id: vm.id.to_string(), runs_here, direct });
+        let vm = &subject.vm;
+        let job = Job::Send(v1::SendJob {
+            replica: Some(replica.clone()),
+            vm_id: vm.id.to_string(),
+            runs_here: subject.is_running(),
+            direct,
+        });
         let mover = subject.start(controller, job).await?;
         let runner = vm.place.runner().cloned();
         Ok(Self { name: vm.spec.name.clone(), mover, runner, follows: false })
@@ -185,7 +209,7 @@ impl Sender {
         subject.vm.place.runner().is_none_or(|runner| self.runner.as_ref() == Some(runner))
     }
 
-    pub fn route(&self) -> mpsc::Sender<v1::MoverInput> {
+    pub fn mover_input(&self) -> mpsc::Sender<v1::MoverInput> {
         self.mover.sender()
     }
 
@@ -202,7 +226,7 @@ impl Sender {
     pub async fn reach(&mut self, stage: BackupStage) -> Result<(), Error> {
         match next_output(&mut self.mover).await? {
             Output::Waiting(reached) if reached == i32::from(stage) => Ok(()),
-            _ => Err(confused(&self.name)),
+            _ => Err(unexpected_output(&self.name)),
         }
     }
 
@@ -226,23 +250,25 @@ impl Sender {
                     let vm = v1::ReplicaVm { files, consistency, ..subject.described.clone() };
                     return Ok((vm, written_bytes));
                 }
-                _ => return Err(confused(&self.name)),
+                _ => return Err(unexpected_output(&self.name)),
             }
         }
     }
 
     /// Forwards all disk data of the point to the other site, and returns the size of that data in bytes.
     pub async fn transfer(&mut self, stream: &Stream) -> Result<u64, Error> {
-        let (mut last, mut last_us) = (v1::FilesSent::default(), stream.controller.clock.now_us());
+        let mut last = v1::FilesSent::default();
+        let mut last_us = stream.controller.clock.now_us();
         while !last.complete {
             match next_frame(&mut self.mover, &self.name).await? {
                 pages @ Kind::Pages(_) => stream.send(pages).await?,
                 Kind::Sent(sent) => {
                     note_progress(stream, &last, &sent);
-                    stream.note_direct((&last, last_us), &sent)?;
-                    (last, last_us) = (sent, stream.controller.clock.now_us());
+                    stream.note_direct(&last, last_us, &sent)?;
+                    last = sent;
+                    last_us = stream.controller.clock.now_us();
                 }
-                _ => return Err(confused(&self.name)),
+                _ => return Err(unexpected_output(&self.name)),
             }
         }
         Ok(last.changed_bytes)
@@ -252,14 +278,14 @@ impl Sender {
     /// sends anything else.
     pub async fn idle(&mut self) -> Result<(), Error> {
         next_output(&mut self.mover).await?;
-        Err(confused(&self.name))
+        Err(unexpected_output(&self.name))
     }
 }
 
 fn note_progress(stream: &Stream, last: &v1::FilesSent, sent: &v1::FilesSent) {
     // Count the data mover's report as progress even if no pages were sent, because a long comparison with the replica
     // may find nothing to send.
-    let now_ms = stream.note_moved();
+    let now_ms = stream.note_progress();
     if now_ms >= stream.opened_ms + RECOVERED_AFTER_MS {
         stream.controller.part::<Problems>().clear(&stream.replication.id);
     }
@@ -281,11 +307,11 @@ async fn next_output(mover: &mut Mover) -> Result<Output, Error> {
 pub async fn next_frame(mover: &mut Mover, vm_name: &str) -> Result<Kind, Error> {
     match next_output(mover).await? {
         Output::Frame(v1::ReplicaFrame { kind: Some(kind) }) => Ok(kind),
-        _ => Err(confused(vm_name)),
+        _ => Err(unexpected_output(vm_name)),
     }
 }
 
-pub fn confused(vm_name: &str) -> Error {
+pub fn unexpected_output(vm_name: &str) -> Error {
     Error::aborted(format!("the data mover of VM {vm_name} sent an unexpected message"))
 }
 

@@ -224,8 +224,8 @@ pub async fn watch_rpo(controller: Arc<Controller>) {
         let is_idle = controller.state().dr.replications.is_empty();
         changes.rest(is_idle, CHECK_INTERVAL).await;
         for update in rpo_update(&controller, &mut watches) {
-            if let Err(status) = change(&controller, update).await {
-                tracing::warn!(error = status.message(), "cannot record the state of an RPO");
+            if let Err(error) = change(&controller, update).await {
+                tracing::warn!(error = error.message(), "cannot record the state of an RPO");
             }
         }
     }

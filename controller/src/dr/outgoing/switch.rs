@@ -49,15 +49,19 @@ pub async fn next_pieces(switch: &Switch, vm: VmId) -> Option<v1::MirrorPieces> 
 
 impl Pieces {
     fn next_batch(&mut self) -> Option<v1::MirrorPieces> {
-        let (mut pieces, mut bytes) = (Vec::new(), 0);
+        let mut pieces = Vec::new();
+        let mut bytes = 0;
         while bytes < BATCH_BYTES
             && let Some(piece) = self.waiting.pop_front()
         {
             bytes += PAGE_BYTES * pages(&piece).max(1);
             pieces.push(piece);
         }
-        let (path, count) = (self.path.clone(), self.completed - self.waiting.len() as u64);
-        (bytes > 0).then_some(v1::MirrorPieces { path, pieces, count })
+        if pieces.is_empty() {
+            return None;
+        }
+        let count = self.completed - self.waiting.len() as u64;
+        Some(v1::MirrorPieces { path: self.path.clone(), pieces, count })
     }
 }
 

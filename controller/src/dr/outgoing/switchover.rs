@@ -154,10 +154,11 @@ async fn await_point(
             unhindered = Instant::now();
             let figures = flow.figures();
             let is_whole = replication.joining.is_empty();
-            if let Some((_, vms)) =
-                figures.last_sent.as_ref().filter(|it| is_whole && it.0 >= asked_ms)
+            if is_whole
+                && let Some(point) = &figures.last_sent
+                && point.asked_ms >= asked_ms
             {
-                return Ok((replication, vms.clone()));
+                return Ok((replication, point.vms.clone()));
             }
             let step = match figures.has_point {
                 Some(false) => "waiting for the first copy",
