@@ -15,20 +15,30 @@ use crate::base::files::{NODES_TRIED_MAX, storage_ref};
 pub fn replica_ref(state: &State, replication: &Replication) -> Result<v1::ReplicaRef, Error> {
     let storage =
         state.storage(bellwether_core::storage::catalog::DEFAULT_STORAGE).map_err(refusal)?;
-    let (id, generation) = (replication.id.clone(), replication.generation);
-    let storages = state.storages().into_values();
-    let files = replication.vms.values().flat_map(|vm| vm.files.values());
-    let kept = replication.vms.keys().filter_map(|id| state.vms.get(id));
-    let originals = kept.flat_map(|vm| record::sources(state, vm)).filter(|it| it.slot.is_none());
-    Ok(v1::ReplicaRef {
-        id,
+    let mut replica = v1::ReplicaRef {
+        id: replication.id.clone(),
         storage: Some(storage_ref(&storage)),
-        generation,
-        vm_ids: replication.vms.keys().map(ToString::to_string).collect(),
-        storage_paths: storages.map(|it| it.path.display().to_string()).collect(),
-        file_paths: files.map(|it| it.path.clone()).collect(),
-        original_paths: originals.filter_map(|it| Some(it.file?.path)).collect(),
-    })
+        generation: replication.generation,
+        ..<_>::default()
+    };
+    for storage in state.storages().into_values() {
+        replica.storage_paths.push(storage.path.display().to_string());
+    }
+    for (id, vm) in &replication.vms {
+        replica.vm_ids.push(id.to_string());
+        for file in vm.files.values() {
+            replica.file_paths.push(file.path.clone());
+        }
+        let Some(own_copy) = state.vms.get(id) else { continue };
+        for source in record::sources(state, own_copy) {
+            if source.slot.is_none()
+                && let Some(file) = source.file
+            {
+                replica.original_paths.push(file.path);
+            }
+        }
+    }
+    Ok(replica)
 }
 
 /// The cluster's key for state files.

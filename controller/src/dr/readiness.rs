@@ -97,8 +97,12 @@ pub(super) fn has_policies_at_peer(controller: &Controller, own: &Replication) -
 }
 
 /// A site that lacks a required backup policy reports the replica as not ready, if its cluster version tests that.
-fn confirms_policies(own: &Replication, reported: Option<&Readiness>, peer_version: u32) -> bool {
-    peer_version >= SITE_SAFEGUARDS
+fn confirms_policies(
+    own: &Replication,
+    reported: Option<&Readiness>,
+    peer_version: Option<u32>,
+) -> bool {
+    peer_version.is_some_and(|version| version >= SITE_SAFEGUARDS)
         && !own.settings.are_backups_optional
         && matches!(reported, Some(Readiness::Ready(_)))
 }
@@ -143,12 +147,17 @@ pub(super) fn to_wire(readiness: &Readiness) -> v1::FailoverCheck {
 
 /// Describes a setting of the replicated VMs that a site of release 0.2 would drop.
 pub(super) fn lost_at_release_0_2(state: &State, replication: &Replication) -> Option<String> {
-    replication.vms.keys().filter_map(|id| state.vms.get(id)).find_map(|vm| {
-        let (name, feature) = (&vm.spec.name, vm.spec.revised_feature()?);
-        Some(format!(
-            "VM {name} has {feature}, which the other site's release would drop; upgrade that site"
-        ))
-    })
+    for id in replication.vms.keys() {
+        if let Some(vm) = state.vms.get(id)
+            && let Some(feature) = vm.spec.revised_feature()
+        {
+            return Some(format!(
+                "VM {} has {feature}, which the other site's release would drop; upgrade that site",
+                vm.spec.name
+            ));
+        }
+    }
+    None
 }
 
 /// The name of a replicated VM that has machine revision 3 or later.
@@ -178,8 +187,10 @@ pub(super) fn from_wire(
         ));
     }
     let Some(check) = &view.failover else {
-        let untested = Readiness::Unknown("its release does not test replicas; upgrade it".into());
-        return lost_at_release_0_2(state, own).map_or(untested, Readiness::NotReady);
+        return match lost_at_release_0_2(state, own) {
+            Some(lost) => Readiness::NotReady(lost),
+            None => Readiness::Unknown("its release does not test replicas; upgrade it".into()),
+        };
     };
     let problem = link::excerpt(&check.problem);
     match check.ready {
@@ -215,11 +226,11 @@ mod tests {
     fn a_ready_replica_confirms_its_backup_policies_only_if_they_were_tested() {
         let mut own = Replication::new("id".into(), ClusterId::MIN, true);
         let ready = Readiness::Ready(String::new());
-        assert!(confirms_policies(&own, Some(&ready), SITE_SAFEGUARDS));
-        assert!(!confirms_policies(&own, Some(&ready), 0));
-        assert!(!confirms_policies(&own, Some(&incoming::untested()), SITE_SAFEGUARDS));
+        assert!(confirms_policies(&own, Some(&ready), Some(SITE_SAFEGUARDS)));
+        assert!(!confirms_policies(&own, Some(&ready), None));
+        assert!(!confirms_policies(&own, Some(&incoming::untested()), Some(SITE_SAFEGUARDS)));
         own.settings.are_backups_optional = true;
-        assert!(!confirms_policies(&own, Some(&ready), SITE_SAFEGUARDS));
+        assert!(!confirms_policies(&own, Some(&ready), Some(SITE_SAFEGUARDS)));
     }
 
     #[test]

@@ -106,6 +106,6 @@ impl Site for Leading {
         let point = Some(v1::PointChoice { name: own.id.clone(), ..<_>::default() });
         // The owner's lease has ended, so refusing would not keep the VMs running there.
         let request = v1::FailoverRequest { point, force: true, ..<_>::default() };
-        incoming::failover(&self.0, own, &request, (by, None), &Progress::default()).await.map(drop)
+        incoming::failover(&self.0, own, &request, by, None, &Progress::default()).await.map(drop)
     }
 }

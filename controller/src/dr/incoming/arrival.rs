@@ -78,8 +78,8 @@ pub(super) fn check_vms(
             let file =
                 StateFileRef { path: <_>::default(), hash: [0; 32], epoch: Epoch(0), bytes: 0 };
             vm.place = Place::Sealed { file, sealer: None };
-            (vm.shown, vm.needs) =
-                (described::processor(sent)?, sent.needs.iter().cloned().collect());
+            vm.shown = described::processor(sent)?;
+            vm.needs = sent.needs.iter().cloned().collect();
         }
         vm.rules.start_after.clear();
         if sent.runs || has_memory {
@@ -162,20 +162,22 @@ fn check_capacity(state: &State, mut vms: Vec<Vm>) -> Result<(), Error> {
     }
     vms.sort_by_key(bellwether_core::placement::planner::urgency);
     let draft = state.with_groups_of(&vms);
-    let (mut planner, tried) = (Planner::new(&draft), BTreeSet::new());
+    let mut planner = Planner::new(&draft);
+    let tried = BTreeSet::new();
     for vm in &vms {
         let placement =
             PlacementRequest { vm, wanted: None, tried: &tried, leaving: None, task: None };
-        let choice = planner.choose(&placement).map_err(|none| {
-            let booted = Vm { place: Place::Stopped, ..vm.clone() };
-            let remedy =
-                match planner.choose(&PlacementRequest { vm: &booted, ..placement.clone() }) {
+        match planner.choose(&placement) {
+            Ok(choice) => planner.take(choice.node, vm),
+            Err(no_node) => {
+                let booted = Vm { place: Place::Stopped, ..vm.clone() };
+                let remedy = match planner.choose(&PlacementRequest { vm: &booted, ..placement }) {
                     Ok(_) => "switch over with --cold",
                     Err(_) => "make room there, or add a node",
                 };
-            Error::refused(format!("at the recovery site, {none}; {remedy}"))
-        })?;
-        planner.take(choice.node, vm);
+                return Err(Error::refused(format!("at the recovery site, {no_node}; {remedy}")));
+            }
+        }
     }
     Ok(())
 }
@@ -186,18 +188,21 @@ pub fn objection(state: &State, replication: &Replication, prepared: &Prepared) 
         let cold = point.vms.iter().all(|vm| vm.memory.is_none());
         check_vms(state, replication, &point.vms, cold)
     });
-    checked.err().map(|status| status.message().to_owned())
+    checked.err().map(|error| error.message().to_owned())
 }
 
 /// Deletes the state files that were sent with the final point of a switchover.
 pub async fn discard_memory(controller: &Controller, prepared: &Prepared) -> Result<(), Error> {
-    let memory = points::decode(&prepared.point)?.vms.into_iter().filter_map(|vm| vm.memory);
-    let file = |it: v1::StateFile| ReplicaFile {
-        storage: DEFAULT_STORAGE.into(),
-        path: it.path,
-        bytes: 0,
-    };
-    let unused = memory.map(file).collect();
+    let mut unused = Vec::new();
+    for vm in points::decode(&prepared.point)?.vms {
+        if let Some(memory) = vm.memory {
+            unused.push(ReplicaFile {
+                storage: DEFAULT_STORAGE.into(),
+                path: memory.path,
+                bytes: 0,
+            });
+        }
+    }
     files::discard(controller, unused).await;
     Ok(())
 }
@@ -226,23 +231,38 @@ pub(super) async fn follow(
             )));
         }
         match &replication.role {
-            Role::Arriving { point: None, .. } => Ok(Some(("preparing the disks".into(), None))),
-            Role::Arriving { .. } => Ok(Some(("creating the VMs".into(), None))),
+            Role::Arriving { point: None, .. } => Ok(Some(Waiting::on("preparing the disks"))),
+            Role::Arriving { .. } => Ok(Some(Waiting::on("creating the VMs"))),
             _ => {
-                let vms = replication.vms.keys().filter_map(|id| state.vms.get(id));
-                let waits: Result<Vec<_>, _> = vms.map(|vm| starting(state, vm)).collect();
-                Ok(waits?.into_iter().flatten().max_by_key(|(_, problem)| problem.is_some()))
+                let mut waits = Vec::new();
+                for vm_id in replication.vms.keys() {
+                    if let Some(vm) = state.vms.get(vm_id)
+                        && let Some(waiting) = starting(state, vm)?
+                    {
+                        waits.push(waiting);
+                    }
+                }
+                Ok(waits.into_iter().max_by_key(|waiting| waiting.problem.is_some()))
             }
         }
     })
     .await
 }
 
-/// The activity that a task is waiting for, and the problem that holds the activity up, if any. `None` when the wait is
-/// over.
-type Waiting = Option<(String, Option<String>)>;
+/// The activity that a task is waiting for, and the problem that holds it up, if any.
+struct Waiting {
+    activity: String,
+    problem: Option<String>,
+}
 
-fn starting(state: &State, vm: &Vm) -> Result<Waiting, Error> {
+impl Waiting {
+    fn on(activity: &str) -> Self {
+        Self { activity: activity.into(), problem: None }
+    }
+}
+
+/// Returns `None` once the VM is up, or if it is not meant to run.
+fn starting(state: &State, vm: &Vm) -> Result<Option<Waiting>, Error> {
     let name = &vm.spec.name;
     if state.is_up(vm.id) {
         return Ok(None);
@@ -257,13 +277,19 @@ fn starting(state: &State, vm: &Vm) -> Result<Waiting, Error> {
             let why = error.map_or("see `bell task list`", String::as_str);
             failed = Some(format!("it has failed to start: {why}"));
         }
-        return Ok(Some((format!("starting {name}"), vm.pending.clone().or(failed))));
+        let problem = vm.pending.clone().or(failed);
+        return Ok(Some(Waiting { activity: format!("starting {name}"), problem }));
     }
-    let last = state.tasks.values().rev().find(|task| task.vm == vm.id);
-    let start = last.filter(|task| {
-        matches!(task.kind, TaskKind::Start | TaskKind::Restore) && task.ended_at >= vm.changed_at
-    });
-    match vm.halted.as_ref().or_else(|| start?.outcome.as_ref()?.as_ref().err()) {
+    let mut failure = vm.halted.as_ref();
+    if failure.is_none()
+        && let Some(last) = state.tasks.values().rev().find(|task| task.vm == vm.id)
+        && matches!(last.kind, TaskKind::Start | TaskKind::Restore)
+        && last.ended_at >= vm.changed_at
+        && let Some(Err(error)) = &last.outcome
+    {
+        failure = Some(error);
+    }
+    match failure {
         None => Ok(None),
         Some(why) => Err(Error::refused(format!(
             "VM {name} has arrived, but did not start: {why}; see `bell vm show {name}` at its new site"
@@ -277,15 +303,16 @@ async fn wait(
     controller: &Controller,
     id: &str,
     progress: &Progress,
-    look: impl Fn(&State, &Replication) -> Result<Waiting, Error>,
+    look: impl Fn(&State, &Replication) -> Result<Option<Waiting>, Error>,
 ) -> Result<(), Error> {
-    let (mut states, mut good_at) = (controller.raft.watch_state(), Instant::now());
+    let mut states = controller.raft.watch_state();
+    let mut good_at = Instant::now();
     loop {
         let waiting = {
             let state = controller.state();
             look(&state, state.find_replication(id).map_err(crate::base::commit::refusal)?)?
         };
-        let Some((mut step, problem)) = waiting else { return Ok(()) };
+        let Some(Waiting { activity: mut step, problem }) = waiting else { return Ok(()) };
         match problem.or_else(|| controller.part::<Problems>().of(id)) {
             None => good_at = Instant::now(),
             Some(problem) => step = format!("{step}: {problem}"),
@@ -307,8 +334,10 @@ pub(super) async fn until_left(
     progress: &Progress,
 ) -> Result<Replication, Error> {
     wait(controller, id, progress, |_, replication| {
-        let is_leaving = matches!(replication.role, Role::Leaving { .. });
-        Ok(is_leaving.then(|| ("waiting for this site's disks to become a replica".into(), None)))
+        if matches!(replication.role, Role::Leaving { .. }) {
+            return Ok(Some(Waiting::on("waiting for this site's disks to become a replica")));
+        }
+        Ok(None)
     })
     .await?;
     find(controller, id)
@@ -325,7 +354,7 @@ pub async fn switchover_here(
 ) -> Result<v1::RecoveryReport, Error> {
     let (controller, id) = (&task.controller, &replication.id);
     // Set once the leader of either site has changed, which may have left an attempt under way.
-    let mut interrupted = task.is_resumed.then(Instant::now);
+    let mut interrupted = if task.is_resumed { Some(Instant::now()) } else { None };
     loop {
         let now = find(controller, id)?;
         if interrupted.is_some() && now.owns() {
@@ -429,7 +458,7 @@ async fn request_switchover(
             "this site holds no replica of {name}; see `bell replication status {name}`"
         )));
     }
-    let failed = |status: Error| link::failed(controller, peer, &status);
+    let failed = |error: Error| link::failed(controller, peer, &error);
     let request =
         v1::RequestSwitchoverRequest { of: Some(v1::Generation { id, generation }), cold };
     let mut client = link::bulk(controller, peer).await?;

@@ -46,9 +46,9 @@ pub struct File {
     pub slot: Option<u32>,
     pub kind: VolumeKind,
     pub storage: String,
-    /// The name of the file's volume at the owner site. Empty if the file is not a volume, or if that site runs release
-    /// 0.2.
-    pub volume: String,
+    /// The name of the file's volume at the owner site. `None` if the file is not a volume, or if that site runs
+    /// release 0.2.
+    pub volume: Option<String>,
     pub path: PathBuf,
 }
 
@@ -62,8 +62,10 @@ pub fn invalid(vm: &v1::ReplicaVm, why: impl Display) -> Error {
 impl Described {
     pub fn of(vm: &v1::ReplicaVm) -> Result<Self, Error> {
         // The ID becomes part of file names and keys, so accept only its canonical spelling.
-        let id = vm.vm_id.parse::<VmId>().ok().filter(|id| id.to_string() == vm.vm_id);
-        let id = id.ok_or_else(|| invalid(vm, "its ID is not a UUID"))?;
+        let id = match vm.vm_id.parse::<VmId>() {
+            Ok(id) if id.to_string() == vm.vm_id => id,
+            _ => return Err(invalid(vm, "its ID is not a UUID")),
+        };
         if vm.description.len() > DESCRIPTION_BYTES_MAX {
             return Err(invalid(vm, "it is too long"));
         }
@@ -87,58 +89,75 @@ impl Described {
         if listed != expected || vm.files.len() != expected.len() {
             return Err(invalid(vm, "its files are not those of its specification"));
         }
-        let fits = |file: &v1::ReplicaFile| {
+        for file in &vm.files {
             let longest = file.token.len().max(file.content_hash.len());
-            file.bytes <= VOLUME_BYTES_MAX && longest <= WORD_BYTES_MAX
-        };
-        if vm.files.iter().all(fits) {
-            Ok(())
-        } else {
-            Err(invalid(vm, "a file, its token or its hash is too large"))
+            if file.bytes > VOLUME_BYTES_MAX || longest > WORD_BYTES_MAX {
+                return Err(invalid(vm, "a file, its token or its hash is too large"));
+            }
         }
+        Ok(())
     }
 
     /// The owner's names for the networks of the VM's NICs.
     pub fn networks(&self) -> BTreeSet<String> {
-        let nics = self.record.spec.iter().flat_map(|spec| &spec.nics);
-        nics.zip(&self.record.networks).map(|(nic, on)| network_name(nic, on)).collect()
+        let mut names = BTreeSet::new();
+        if let Some(spec) = &self.record.spec {
+            for (nic, network) in spec.nics.iter().zip(&self.record.networks) {
+                names.insert(network_name(nic, network));
+            }
+        }
+        names
     }
 
     /// Placeholder paths for the VM's files, so that the VM can be checked before the files exist.
     pub fn placeholders(&self) -> BTreeMap<String, String> {
-        let path = |file: &File| (file.name.clone(), format!("/new {} of {}", file.name, self.id));
-        self.files.iter().map(path).collect()
+        let mut paths = BTreeMap::new();
+        for file in &self.files {
+            paths.insert(file.name.clone(), format!("/new {} of {}", file.name, self.id));
+        }
+        paths
     }
 }
 
 /// The name under which a NIC's network is looked up in the network mapping between sites. A plain bridge or tap device
 /// counts as a network.
 pub fn network_name(nic: &v1::Nic, on: &v1::NicNetwork) -> String {
-    let name = [&on.network, &nic.bridge, &nic.tap].into_iter().find(|it| !it.is_empty());
-    name.cloned().unwrap_or_default()
+    if !on.network.is_empty() {
+        on.network.clone()
+    } else if !nic.bridge.is_empty() {
+        nic.bridge.clone()
+    } else {
+        nic.tap.clone()
+    }
 }
 
 fn files(record: &v1::BackedUpVm, spec: &Spec) -> Vec<File> {
-    let disks = spec.disks.iter().zip(&record.disks).enumerate().map(|(index, (disk, was))| File {
-        name: disk_file(index, disk),
-        slot: u32::try_from(disk.slot_at(index)).ok().filter(|_| !disk.read_only),
-        kind: record::volume_kind(disk, was),
-        storage: if was.storage.is_empty() { DEFAULT_STORAGE } else { &was.storage }.into(),
-        volume: was.name.clone(),
-        path: disk.path.clone(),
-    });
-    let boot = [(KERNEL, &spec.kernel), (INITRD, &spec.initrd)].into_iter();
-    let boot = boot.filter_map(|(name, path)| {
-        Some(File {
+    let mut files = Vec::new();
+    for (index, (disk, recorded)) in spec.disks.iter().zip(&record.disks).enumerate() {
+        let slot = if disk.read_only { None } else { u32::try_from(disk.slot_at(index)).ok() };
+        let storage = if recorded.storage.is_empty() { DEFAULT_STORAGE } else { &recorded.storage };
+        let volume = if recorded.name.is_empty() { None } else { Some(recorded.name.clone()) };
+        files.push(File {
+            name: disk_file(index, disk),
+            slot,
+            kind: record::volume_kind(disk, recorded),
+            storage: storage.into(),
+            volume,
+            path: disk.path.clone(),
+        });
+    }
+    for (name, path) in [(KERNEL, &spec.kernel), (INITRD, &spec.initrd)] {
+        let Some(path) = path else { continue };
+        files.push(File {
             name: name.into(),
             slot: None,
             kind: VolumeKind::Kernel,
             storage: DEFAULT_STORAGE.into(),
-            volume: String::new(),
-            path: path.clone()?,
-        })
-    });
-    disks.chain(boot).collect()
+            volume: None,
+            path: path.clone(),
+        });
+    }
+    files
 }
 
 /// Checks the VM descriptions that the other site has just sent. If `expected` is given, they must describe exactly
@@ -151,8 +170,13 @@ pub fn from_peer(
     if !(1..=VMS_MAX).contains(&vms.len()) {
         return Err(Error::invalid(format!("a replication has 1 to {VMS_MAX} VMs")));
     }
-    let all = vms.iter().map(|vm| one_from_peer(state, vm)).collect::<Result<Vec<_>, _>>()?;
-    let ids = BTreeSet::from_iter(all.iter().map(|vm| vm.id));
+    let mut all = Vec::new();
+    let mut ids = BTreeSet::new();
+    for vm in vms {
+        let described = one_from_peer(state, vm)?;
+        ids.insert(described.id);
+        all.push(described);
+    }
     if ids.len() == all.len() && expected.is_none_or(|expected| expected == ids) {
         Ok(all)
     } else {
@@ -178,5 +202,9 @@ fn one_from_peer(state: &State, vm: &v1::ReplicaVm) -> Result<Described, Error> 
 
 /// The CPU model that the guest has seen.
 pub fn processor(vm: &v1::ReplicaVm) -> Result<Option<Processor>, Error> {
-    vm.processor.clone().map(Processor::try_from).transpose().map_err(|it| invalid(vm, it))
+    let Some(sent) = vm.processor.clone() else { return Ok(None) };
+    match Processor::try_from(sent) {
+        Ok(processor) => Ok(Some(processor)),
+        Err(error) => Err(invalid(vm, error)),
+    }
 }

@@ -21,9 +21,40 @@ use crate::dr::{change, find, link, outgoing};
 use crate::tasks::Progress;
 use crate::tasks::{Step, Task};
 
-/// The step in which this site becomes the replication's owner. The step stores the recovery report so far, whose
-/// `number` field holds the new generation.
+/// The step in which this site becomes the replication's owner. It stores a [`Taken`].
 const TAKEN_STEP: &str = "take the ownership";
+
+/// What remains of a failover once the ownership is decided.
+struct Taken {
+    /// The recovery report so far.
+    report: v1::RecoveryReport,
+    /// The generation whose VMs are still to arrive.
+    awaited_generation: Option<u64>,
+}
+
+impl Taken {
+    /// The form in which a task stores this, and which leaders of earlier releases read and write: the report, with the
+    /// generation in its `number` field, or 0 there for none.
+    fn to_stored(&self) -> v1::RecoveryReport {
+        v1::RecoveryReport { number: self.awaited_generation.unwrap_or(0), ..self.report.clone() }
+    }
+
+    fn from_stored(stored: v1::RecoveryReport) -> Self {
+        let awaited_generation = generation_unless_zero(stored.number);
+        Self { report: v1::RecoveryReport { number: 0, ..stored }, awaited_generation }
+    }
+}
+
+fn generation_unless_zero(generation: u64) -> Option<u64> {
+    if generation == 0 { None } else { Some(generation) }
+}
+
+/// A failover that is checked but not committed.
+struct Planned {
+    /// The command to commit. There is none if this site is already the owner.
+    command: Option<DrChange>,
+    taken: Taken,
+}
 
 /// Fails over, or with `dry_run` reports what a failover would lose. `task` is `Some` only if the task consists of this
 /// one failover. In that case, the failover is committed as a step of the task.
@@ -31,47 +62,63 @@ pub async fn failover(
     controller: &Arc<Controller>,
     replication: &Replication,
     request: &v1::FailoverRequest,
-    (by, task): (&str, Option<&Task>),
+    by: &str,
+    task: Option<&Task>,
     progress: &Progress,
 ) -> Result<v1::RecoveryReport, Error> {
     let id = &replication.id;
-    let mut report = match task.and_then(|task| task.recall(TAKEN_STEP)) {
-        Some(report) => report,
-        None => {
-            task.map(|task| task.check_recent()).transpose()?;
-            let prepared = prepare(controller, id, request, by, progress);
-            let (report, failover) = match task {
-                Some(task) => task.unless_cancelled(prepared).await?,
-                None => prepared.await?,
-            };
-            match (failover.filter(|_| !request.dry_run), task) {
-                (Some(it), Some(task)) => drop(
-                    task.commit(Step::new(TAKEN_STEP, &report).cannot_be_undone(), Change::Dr(it))
-                        .await?,
-                ),
-                (Some(it), None) => drop(change(controller, it).await?),
-                (None, _) => {}
-            }
-            report
-        }
+    let taken = match task.and_then(|task| task.recall(TAKEN_STEP)) {
+        Some(stored) => Taken::from_stored(stored),
+        None => take_ownership(controller, id, request, by, task, progress).await?,
     };
-    let generation = std::mem::take(&mut report.number);
+    let Taken { mut report, awaited_generation } = taken;
     if !request.dry_run {
-        if generation != 0 {
+        if let Some(generation) = awaited_generation {
             tokio::select! {
                 biased;
                 arrived = follow(controller, id, generation, progress) => arrived?,
                 cancelled = cancellation(task, &replication.name) => return Err(cancelled),
             }
         }
-        let (rto_ms, now) =
-            (controller.clock.now_ms().saturating_sub(report.begun_ms), find(controller, id)?);
-        for (vm, own) in report.vms.iter_mut().zip(own_vms(&controller.state(), &now)) {
-            (vm.started_as, vm.rto_ms) = (own.started_as, rto_ms);
+        let rto_ms = controller.clock.now_ms().saturating_sub(report.begun_ms);
+        let current = find(controller, id)?;
+        for (vm, own) in report.vms.iter_mut().zip(own_vms(&controller.state(), &current)) {
+            vm.started_as = own.started_as;
+            vm.rto_ms = rto_ms;
         }
     }
     report.ended_ms = controller.clock.now_ms();
     Ok(report)
+}
+
+/// Plans the failover, and commits it unless the request is a dry run. A cancellation ends only the planning.
+async fn take_ownership(
+    controller: &Arc<Controller>,
+    id: &str,
+    request: &v1::FailoverRequest,
+    by: &str,
+    task: Option<&Task>,
+    progress: &Progress,
+) -> Result<Taken, Error> {
+    if let Some(task) = task {
+        task.check_recent()?;
+    }
+    let planning = prepare(controller, id, request, by, progress);
+    let Planned { command, taken } = match task {
+        Some(task) => task.unless_cancelled(planning).await?,
+        None => planning.await?,
+    };
+    if request.dry_run {
+        return Ok(taken);
+    }
+    let Some(command) = command else { return Ok(taken) };
+    if let Some(task) = task {
+        let step = Step::new(TAKEN_STEP, &taken.to_stored()).cannot_be_undone();
+        task.commit(step, Change::Dr(command)).await?;
+    } else {
+        change(controller, command).await?;
+    }
+    Ok(taken)
 }
 
 /// Waits until the task is cancelled after this site has become the owner, and returns the task's error. Such a
@@ -101,31 +148,29 @@ pub async fn failover_in_plan(
     id: &str,
     request: &v1::FailoverRequest,
 ) -> Result<v1::RecoveryReport, Error> {
-    let (controller, progress) = (&task.controller, Progress::default());
-    let prepared = prepare(controller, id, request, &task.by, &progress);
-    let (mut report, failover) = task.unless_cancelled(prepared).await?;
-    if let Some(failover) = failover {
-        change(controller, failover).await?;
+    let controller = &task.controller;
+    let progress = Progress::default();
+    let planning = prepare(controller, id, request, &task.by, &progress);
+    let Planned { command, taken } = task.unless_cancelled(planning).await?;
+    if let Some(command) = command {
+        change(controller, command).await?;
     }
-    let generation = std::mem::take(&mut report.number);
-    if generation != 0 {
+    if let Some(generation) = taken.awaited_generation {
         tokio::select! {
             arrived = follow(controller, id, generation, &progress) => arrived?,
             _ = task.cancellation() => {}
         }
     }
-    Ok(report)
+    Ok(taken.report)
 }
 
-/// Returns the failover's report, and the command to commit. There is no command if this site is already the owner. The
-/// report's `number` field holds the generation whose VMs the caller must wait for, or 0 for none.
 async fn prepare(
     controller: &Arc<Controller>,
     id: &str,
     request: &v1::FailoverRequest,
     by: &str,
     progress: &Progress,
-) -> Result<(v1::RecoveryReport, Option<DrChange>), Error> {
+) -> Result<Planned, Error> {
     let begun_ms = controller.clock.now_ms();
     let replication = &until_left(controller, id, progress).await?.without_joining();
     let choice = request.point.clone().unwrap_or_default();
@@ -134,7 +179,8 @@ async fn prepare(
     report.vms = own_vms(&controller.state(), replication);
     let read_point = async {
         progress.step("reading the recovery point");
-        let (mut quarantines, is_by_id) = (Quarantines::new(), controller.state().version >= BY_ID);
+        let mut quarantines = Quarantines::new();
+        let is_by_id = controller.state().version >= BY_ID;
         let mut chosen = point(controller, replication, &choice).await?;
         // The newest point may be unreadable, which must not prevent a failover to an older one.
         if is_chosen && let Ok(newest) = point(controller, replication, &<_>::default()).await {
@@ -171,8 +217,8 @@ async fn prepare(
     if failover.change.is_some() {
         report.notes.extend(warnings(controller, replication, is_chosen));
     }
-    report.number = failover.awaited;
-    Ok((report, failover.change))
+    let taken = Taken { report, awaited_generation: generation_unless_zero(failover.awaited) };
+    Ok(Planned { command: failover.change, taken })
 }
 
 /// Returns a note for each VM that was quarantined after the chosen point was taken. At cluster version 2 (`can_keep`
@@ -183,17 +229,24 @@ pub(super) fn quarantine_notes(
     can_keep: bool,
     request: &v1::FailoverRequest,
 ) -> Result<Vec<String>, Error> {
-    let note = |name: &String| match (can_keep, request.no_start) {
-        (true, _) => Ok(format!("VM {name}: it stays quarantined, as at its newest point")),
-        (false, true) => Ok(format!(
-            "VM {name}: it loses its quarantine; run `bell vm quarantine {name}` before you start it"
-        )),
-        (false, false) => Err(Error::refused(format!(
-            "VM {name} was quarantined after this point, and cluster version 2 cannot keep that; add --no-start, \
-             and quarantine it before you start it"
-        ))),
-    };
-    later.keys().filter_map(|id| Some(&replication.vms.get(id)?.name)).map(note).collect()
+    let mut notes = Vec::new();
+    for id in later.keys() {
+        let Some(vm) = replication.vms.get(id) else { continue };
+        let name = &vm.name;
+        if can_keep {
+            notes.push(format!("VM {name}: it stays quarantined, as at its newest point"));
+        } else if request.no_start {
+            notes.push(format!(
+                "VM {name}: it loses its quarantine; run `bell vm quarantine {name}` before you start it"
+            ));
+        } else {
+            return Err(Error::refused(format!(
+                "VM {name} was quarantined after this point, and cluster version 2 cannot keep that; add --no-start, \
+                 and quarantine it before you start it"
+            )));
+        }
+    }
+    Ok(notes)
 }
 
 /// Returns an initial report entry for each VM of the replication, in the order of their IDs.
@@ -264,4 +317,20 @@ fn warnings(
         );
     }
     notes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_awaited_generation_is_stored_in_the_reports_number() {
+        for (number, expected) in [(0, None), (7, Some(7))] {
+            let stored = v1::RecoveryReport { number, begun_ms: 5, ..Default::default() };
+            let taken = Taken::from_stored(stored.clone());
+            assert_eq!(taken.awaited_generation, expected);
+            assert_eq!(taken.report.number, 0);
+            assert_eq!(taken.to_stored(), stored);
+        }
+    }
 }

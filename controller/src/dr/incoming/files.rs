@@ -13,7 +13,6 @@ use bellwether_core::version::{BY_ID, SITE_SAFEGUARDS};
 use bellwether_proto::v1;
 use bellwether_types::encryption::is_encrypted;
 use bellwether_types::text::excerpt;
-use bellwether_types::vm::DiskSpec;
 use bellwether_types::{ClusterId, VmId};
 
 use super::described::{Described, File};
@@ -34,20 +33,27 @@ const FILES_MAX: usize = 256;
 pub type Origins = BTreeMap<(VmId, String), PathBuf>;
 
 pub fn origins(vms: &[Described]) -> Origins {
-    let of = |vm: &Described| {
-        Vec::from_iter(vm.files.iter().map(|it| ((vm.id, it.name.clone()), it.path.clone())))
-    };
-    vms.iter().flat_map(of).collect()
+    let mut origins = Origins::new();
+    for vm in vms {
+        for file in &vm.files {
+            origins.insert((vm.id, file.name.clone()), file.path.clone());
+        }
+    }
+    origins
 }
 
 /// The paths that a VM's disks had when this site took the VM over. The keys are the disks' file names in a recovery
 /// point, such as `disk-0`. The other site uses them to tell a disk that has since been moved from a new disk.
 pub fn first_paths(state: &State, id: VmId) -> BTreeMap<String, String> {
-    let member = state.replication_of(id).and_then(|replication| replication.vms.get(&id));
-    let named = |(index, disk): (usize, &DiskSpec)| {
-        (record::disk_file(index, disk), disk.path.display().to_string())
-    };
-    member.into_iter().flat_map(|it| &it.first_disks).enumerate().map(named).collect()
+    let mut paths = BTreeMap::new();
+    if let Some(replication) = state.replication_of(id)
+        && let Some(member) = replication.vms.get(&id)
+    {
+        for (index, disk) in member.first_disks.iter().enumerate() {
+            paths.insert(record::disk_file(index, disk), disk.path.display().to_string());
+        }
+    }
+    paths
 }
 
 /// Takes `first_paths` out of each VM of a received point, and returns those paths. They are the paths that the VM's
@@ -74,44 +80,35 @@ impl Layout<'_> {
     /// `old` is the previous record.
     pub fn place(
         &self,
-        (sent, described): (&v1::ReplicaVm, &Described),
+        sent: &v1::ReplicaVm,
+        described: &Described,
         old: &ReplicaVm,
         origins: &Origins,
         now_ms: u64,
     ) -> Result<ReplicaVm, Error> {
         described.check_files(sent)?;
-        let (mut rest, mut files) = (old.files.clone(), BTreeMap::new());
+        let mut unclaimed = old.files.clone();
+        let mut files = BTreeMap::new();
         for file in &described.files {
-            let origin = origins.get(&(described.id, file.name.clone()));
-            // If this disk's earlier path at the owner site is unknown, treat it as a new disk, even if this site has
-            // kept a file under the same name.
-            let is_replaced = origin != Some(&file.path);
-            let may_write = |known: &ReplicaFile| {
-                let is_same_disk = file.slot.is_some() && !is_replaced;
-                let is_free = !is_in_use(self.state, &known.path)
-                    || (is_same_disk && self.is_own_disk(described.id, &known.path));
-                is_free && (is_encrypted(&known.path) || !is_encrypted(&file.path))
-            };
-            let known = if rest.get(&file.name).is_some_and(may_write) {
-                rest.remove(&file.name)
+            let place = if let Some(known) = unclaimed.get(&file.name).cloned()
+                && self.may_overwrite(&known, described.id, file, origins)
+            {
+                unclaimed.remove(&file.name);
+                known
             } else {
-                None
-            };
-            let place = match known {
-                Some(known) => known,
-                None => self.keyed(
-                    self.new_file(described.id, &file.name, &self.storage_for(file)?, old)?,
-                    file,
-                )?,
+                let storage = self.storage_for(file)?;
+                let new = self.new_file(described.id, &file.name, &storage, old)?;
+                self.keyed(new, file)?
             };
             let listed = sent.files.iter().find(|it| it.name == file.name);
             let bytes = listed.map_or(0, |it| it.bytes);
             files.insert(file.name.clone(), ReplicaFile { bytes, ..place });
         }
-        files.extend(rest.into_iter().map(|(name, file)| match retired_at(&name) {
-            Some(_) => (name, file),
-            None => (format!("{name}@{now_ms}"), file),
-        }));
+        for (name, file) in unclaimed {
+            let is_retired = retired_at(&name).is_some();
+            let retired_name = if is_retired { name } else { format!("{name}@{now_ms}") };
+            files.insert(retired_name, file);
+        }
         if files.len() > FILES_MAX {
             return Err(Error::exhausted(format!(
                 "the journal of VM {} has too many removed disks; shorten it, or wait until they expire",
@@ -125,38 +122,58 @@ impl Layout<'_> {
         Ok(ReplicaVm { name, files, networks, has_policy_at_peer, ..ReplicaVm::default() })
     }
 
+    /// Whether the replica's file `known` may receive the contents of the owner's file `theirs`.
+    fn may_overwrite(
+        &self,
+        known: &ReplicaFile,
+        vm: VmId,
+        theirs: &File,
+        origins: &Origins,
+    ) -> bool {
+        if is_encrypted(&theirs.path) && !is_encrypted(&known.path) {
+            return false;
+        }
+        if !is_in_use(self.state, &known.path) {
+            return true;
+        }
+        // If this disk's earlier path at the owner site is unknown, treat it as a new disk, even if this site has
+        // kept a file under the same name.
+        let origin = origins.get(&(vm, theirs.name.clone()));
+        let is_same_disk = theirs.slot.is_some() && origin == Some(&theirs.path);
+        is_same_disk && self.is_own_disk(vm, &known.path)
+    }
+
     /// Gives a new file a key of this site, if the owner encrypts the disk or its storage here does so by default.
     fn keyed(&self, new: ReplicaFile, theirs: &File) -> Result<ReplicaFile, Error> {
         if theirs.slot.is_none() && !is_encrypted(&theirs.path) {
             return Ok(new);
         }
-        let key = Keying::new_if(is_encrypted(&theirs.path)).key(
-            self.state,
-            &new.storage,
-            VolumeKind::Disk,
-        );
-        let key =
-            key.map_err(|it| Error::refused(format!("at the recovery site, {}", it.message())))?;
-        Ok(ReplicaFile { path: key.map(|key| key.name(&new.path)).unwrap_or(new.path), ..new })
+        let keying = Keying::new_if(is_encrypted(&theirs.path));
+        match keying.key(self.state, &new.storage, VolumeKind::Disk) {
+            Ok(Some(key)) => Ok(ReplicaFile { path: key.name(&new.path), ..new }),
+            Ok(None) => Ok(new),
+            Err(error) => Err(Error::refused(format!("at the recovery site, {}", error.message()))),
+        }
     }
 
     fn is_own_disk(&self, vm: VmId, path: &str) -> bool {
-        let mut disks = self.state.vms.get(&vm).into_iter().flat_map(|vm| &vm.spec.disks);
-        disks.any(|disk| !disk.read_only && disk.path == Path::new(path))
+        let Some(vm) = self.state.vms.get(&vm) else { return false };
+        vm.spec.disks.iter().any(|disk| !disk.read_only && disk.path == Path::new(path))
     }
 
     fn storage_for(&self, file: &File) -> Result<String, Error> {
         let site = self.state.dr.sites.get(&self.peer);
         let name = site.and_then(|site| site.storages.get(&file.storage)).unwrap_or(&file.storage);
-        self.state.storage(name).map(|_| name.clone()).map_err(|_| {
-            Error::refused(format!(
+        if self.state.storage(name).is_err() {
+            return Err(Error::refused(format!(
                 "the recovery site has no storage {}; add it there, or run `bell --context RECOVERY-SITE site set \
                  {} --map-storage {}=OURS`",
                 excerpt(name),
                 self.state.site_name(self.peer),
                 excerpt(&file.storage)
-            ))
-        })
+            )));
+        }
+        Ok(name.clone())
     }
 
     /// Chooses an unused path for a new file. The default path may already belong to a volume, or to a removed file
@@ -181,9 +198,12 @@ impl Layout<'_> {
 
     /// The storage of a file that was created for this replica; `None` for any other file.
     pub fn storage_of(&self, path: &str) -> Option<String> {
-        let is_below =
-            |root: &Path| Path::new(path).starts_with(root.join(DIRECTORY).join(self.id));
-        self.state.storages().into_iter().find(|(_, it)| is_below(&it.path)).map(|(name, _)| name)
+        for (name, storage) in self.state.storages() {
+            if Path::new(path).starts_with(storage.path.join(DIRECTORY).join(self.id)) {
+                return Some(name);
+            }
+        }
+        None
     }
 
     /// Whether the file was created for this replica and nothing else uses it, so that the replica may delete it.
@@ -194,14 +214,21 @@ impl Layout<'_> {
     /// Fills in this site's paths (the fields `file` and `original`) for each file that a received recovery point lists
     /// for one VM. This overwrites the values that the other site sent.
     pub fn direct(&self, id: VmId, sent: &mut v1::ReplicaVm, placed: &ReplicaVm) {
-        let kept = self.state.vms.get(&id).map(|vm| record::sources(self.state, vm));
-        let kept = kept.unwrap_or_default();
+        let kept = match self.state.vms.get(&id) {
+            Some(old_copy) => record::sources(self.state, old_copy),
+            None => Vec::new(),
+        };
         for file in &mut sent.files {
             file.file = placed.files.get(&file.name).map(|it| reference(self.state, it));
+            file.original.clear();
             let is_read_only = file.slot.is_none();
-            let original = kept.iter().find(|it| it.name == file.name && it.slot.is_none());
-            let original = original.filter(|_| is_read_only).and_then(|it| it.file.as_ref());
-            file.original = original.map(|it| it.path.clone()).unwrap_or_default();
+            if is_read_only
+                && let Some(source) =
+                    kept.iter().find(|it| it.name == file.name && it.slot.is_none())
+                && let Some(original) = &source.file
+            {
+                file.original.clone_from(&original.path);
+            }
         }
     }
 }
@@ -238,8 +265,8 @@ async fn delete(controller: &Controller, file: &ReplicaFile) -> Result<(), Error
 /// Deletes files that no record will refer to again. A failure only wastes space.
 pub async fn discard(controller: &Controller, files: Vec<ReplicaFile>) {
     for file in files {
-        if let Err(status) = delete(controller, &file).await {
-            let (path, error) = (file.path.as_str(), status.message());
+        if let Err(error) = delete(controller, &file).await {
+            let (path, error) = (file.path.as_str(), error.message());
             tracing::warn!(path, error, "cannot delete a file that a replica no longer needs");
         }
     }

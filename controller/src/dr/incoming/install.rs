@@ -30,11 +30,14 @@ pub async fn promote(
     controller.part::<Incoming>().end_stream(&replication.id);
     let job = |replica| Job::Promote(v1::PromoteJob { replica, number });
     let point = points::restored(replication, run(controller, replication, job).await?)?;
-    let tokens = point.vms.iter().flat_map(|vm| {
-        let tracked = vm.files.iter().filter(|file| !file.token.is_empty());
-        tracked.map(move |file| (format!("{}/{}", vm.vm_id, file.name), file.token.clone()))
-    });
-    let base_tokens = tokens.collect();
+    let mut base_tokens = BTreeMap::new();
+    for vm in &point.vms {
+        for file in &vm.files {
+            if !file.token.is_empty() {
+                base_tokens.insert(format!("{}/{}", vm.vm_id, file.name), file.token.clone());
+            }
+        }
+    }
     Ok((points::encode(point), base_tokens))
 }
 
@@ -84,15 +87,21 @@ pub(super) fn build(
     let layout = Layout { state, id: &replication.id, peer: replication.peer };
     let volumes = volumes(&layout, sent, &spec.name)?;
     let memory = memory(sent)?;
-    let epoch = memory.iter().map(|it| it.file.epoch).fold(Epoch(sent.epoch), Epoch::max);
-    let held = replication.vms.get(&id).into_iter().flat_map(|vm| vm.files.values());
-    let spare =
-        held.filter(|it| layout.is_spare(it) && paths.values().all(|path| *path != it.path));
-    let (spare, start) = (spare.cloned().collect(), *start && sent.runs);
-    Ok((
-        Install { id, spec, changes, rules, arbiter, profile, volumes, epoch, memory, start },
-        spare,
-    ))
+    let mut epoch = Epoch(sent.epoch);
+    if let Some(memory) = &memory {
+        epoch = epoch.max(memory.file.epoch);
+    }
+    let mut spare = Vec::new();
+    if let Some(replica) = replication.vms.get(&id) {
+        for file in replica.files.values() {
+            if layout.is_spare(file) && paths.values().all(|path| *path != file.path) {
+                spare.push(file.clone());
+            }
+        }
+    }
+    let start = *start && sent.runs;
+    let new = Install { id, spec, changes, rules, arbiter, profile, volumes, epoch, memory, start };
+    Ok((new, spare))
 }
 
 /// Returns the catalog entries to write, by path: a new volume for each file that was created for the replica, and an
@@ -107,22 +116,23 @@ fn volumes(
     let is_free = |name: &str| {
         check_name("disk", name).is_ok() && state.find_volume(VolumeKind::Disk, name).is_none()
     };
-    let mut disk_names = (0..u32::MAX)
-        .map(|number| format!("{vm_name}-{number}"))
-        .filter(|name| is_free(name) && files.iter().all(|file| file.volume != *name));
+    let mut disk_names = (0..u32::MAX).map(|number| format!("{vm_name}-{number}")).filter(|name| {
+        is_free(name) && files.iter().all(|file| file.volume.as_ref() != Some(name))
+    });
     let mut volumes = BTreeMap::new();
     for file in &files {
         let Some(listed) = sent.files.iter().find(|it| it.name == file.name) else { continue };
-        let (path, bytes) = (listed.file.clone().unwrap_or_default().path, listed.bytes);
+        let path = listed.file.clone().unwrap_or_default().path;
+        let bytes = listed.bytes;
         let volume = match (state.catalog.volumes.get(&path), layout.storage_of(&path)) {
             (Some(known), _) if known.bytes != bytes && file.slot.is_some() => {
                 Volume { bytes, ..known.clone() }
             }
             (None, Some(storage)) => Volume {
-                name: match file.kind {
+                name: match (file.kind, &file.volume) {
                     // Keep the disk's name if it is free, so that a `bell apply` file finds the disk at this site too.
-                    VolumeKind::Disk if is_free(&file.volume) => file.volume.clone(),
-                    VolumeKind::Disk => disk_names.next().unwrap_or_default(),
+                    (VolumeKind::Disk, Some(name)) if is_free(name) => name.clone(),
+                    (VolumeKind::Disk, _) => disk_names.next().unwrap_or_default(),
                     _ => vm_name.into(),
                 },
                 kind: file.kind,

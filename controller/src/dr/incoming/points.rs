@@ -20,11 +20,13 @@ pub async fn points(
     replication: &Replication,
 ) -> Result<Vec<v1::RecoveryPoint>, Error> {
     let job = |replica| Job::Points(v1::PointsJob { replica, choice: None });
-    let listed = |frame| match frame {
-        Kind::Listed(point) => Some(point),
-        _ => None,
-    };
-    Ok(run(controller, replication, job).await?.into_iter().filter_map(listed).collect())
+    let mut points = Vec::new();
+    for frame in run(controller, replication, job).await? {
+        if let Kind::Listed(point) = frame {
+            points.push(point);
+        }
+    }
+    Ok(points)
 }
 
 /// Reads the chosen recovery point, with its summary and the paths of its files.
@@ -63,16 +65,15 @@ pub(super) fn restored(
     replication: &Replication,
     frames: Vec<Kind>,
 ) -> Result<v1::ReplicaPoint, Error> {
-    let point = frames.into_iter().find_map(|frame| match frame {
-        Kind::Restored(point) => Some(point),
-        _ => None,
-    });
-    point.ok_or_else(|| {
-        Error::not_found(format!(
-            "replication {0} has no such recovery point; see `bell replication status {0}`",
-            replication.name
-        ))
-    })
+    for frame in frames {
+        if let Kind::Restored(point) = frame {
+            return Ok(point);
+        }
+    }
+    Err(Error::not_found(format!(
+        "replication {0} has no such recovery point; see `bell replication status {0}`",
+        replication.name
+    )))
 }
 
 /// Finds a VM in a point. The VM is missing if the point was taken before it was added to its group.
@@ -81,8 +82,12 @@ pub(super) fn vm_of<'a>(
     point: &'a v1::ReplicaPoint,
     id: VmId,
 ) -> Result<&'a v1::ReplicaVm, Error> {
+    let vm_id = id.to_string();
+    if let Some(vm) = point.vms.iter().find(|vm| vm.vm_id == vm_id) {
+        return Ok(vm);
+    }
     let name = replication.vms.get(&id).map_or("", |vm| vm.name.as_str());
-    point.vms.iter().find(|vm| vm.vm_id == id.to_string()).ok_or_else(|| not_in_point(name))
+    Err(not_in_point(name))
 }
 
 pub fn not_in_point(vm: &str) -> Error {
@@ -91,13 +96,22 @@ pub fn not_in_point(vm: &str) -> Error {
 
 /// Where this site has the files of a VM, by their names.
 pub(super) fn paths(vm: &v1::ReplicaVm) -> BTreeMap<String, String> {
-    let path = |file: &v1::ReplicaFile| Some((file.name.clone(), file.file.clone()?.path));
-    vm.files.iter().filter_map(path).collect()
+    let mut paths = BTreeMap::new();
+    for listed in &vm.files {
+        if let Some(file) = &listed.file {
+            paths.insert(listed.name.clone(), file.path.clone());
+        }
+    }
+    paths
 }
 
 /// Encodes a point for the replicated state, without its lists of possibly changed blocks.
 pub(super) fn encode(mut point: v1::ReplicaPoint) -> Encoded {
-    point.vms.iter_mut().flat_map(|vm| &mut vm.files).for_each(|file| file.candidates.clear());
+    for vm in &mut point.vms {
+        for file in &mut vm.files {
+            file.candidates.clear();
+        }
+    }
     point.encode_to_vec()
 }
 

@@ -15,13 +15,23 @@ pub(super) type Quarantines = BTreeMap<VmId, Quarantine>;
 
 /// The quarantines that are in the newest point but not in the chosen point.
 pub(super) fn later(chosen: &v1::ReplicaPoint, newest: &v1::ReplicaPoint) -> Quarantines {
-    let all = |point: &v1::ReplicaPoint| -> Quarantines {
-        let described = point.vms.iter().filter_map(|vm| Described::of(vm).ok());
-        described.filter_map(|vm| Some((vm.id, record::quarantine(&vm.record).ok()??))).collect()
-    };
-    let (earlier, mut later) = (all(chosen), all(newest));
+    let earlier = all_in(chosen);
+    let mut later = all_in(newest);
     later.retain(|id, _| !earlier.contains_key(id));
     later
+}
+
+/// The quarantines that a point records. Descriptions that cannot be read are skipped.
+fn all_in(point: &v1::ReplicaPoint) -> Quarantines {
+    let mut quarantines = Quarantines::new();
+    for vm in &point.vms {
+        if let Ok(described) = Described::of(vm)
+            && let Ok(Some(quarantine)) = record::quarantine(&described.record)
+        {
+            quarantines.insert(described.id, quarantine);
+        }
+    }
+    quarantines
 }
 
 /// Marks the VMs that `quarantines` lists as quarantined, in their descriptions in a recovery point.

@@ -174,7 +174,7 @@ impl<'a> Inbound<'a> {
             let state = controller.state();
             let layout = Layout { state: &state, id: &opened.id, peer: opened.peer };
             let old = replication.vms.get(&vm.id).cloned().unwrap_or_default();
-            let record = layout.place((&*sent, vm), &old, &before, self.begun_ms)?;
+            let record = layout.place(sent, vm, &old, &before, self.begun_ms)?;
             layout.direct(vm.id, sent, &record);
             sent.memory = None;
             self.memory.sizes_mib.insert(vm.id, vm.spec.memory_mib);

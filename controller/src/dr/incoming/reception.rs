@@ -33,9 +33,19 @@ pub struct Incoming {
     pub(super) changed: Notify,
 }
 
-/// Identifies what a readiness test has tested: the replica's generation, and a hash (the *fingerprint*) of the VM
-/// descriptions in the last point that this leader has received.
-pub(super) type Version = (u64, Option<u64>);
+/// Identifies what a readiness test has tested.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct Version {
+    generation: u64,
+    /// A hash of the VM descriptions in the last point that this leader has received.
+    fingerprint: Option<u64>,
+}
+
+/// The bytes that were received in one second.
+struct Sample {
+    second: u64,
+    bytes: u64,
+}
 
 #[derive(Default)]
 struct Entry {
@@ -50,8 +60,7 @@ struct Entry {
     misdated_ms: Option<u64>,
     fingerprint: Option<u64>,
     link_bytes: u64,
-    /// The bytes received in each recent second.
-    recent: VecDeque<(u64, u64)>,
+    recent: VecDeque<Sample>,
 }
 
 impl Entry {
@@ -98,7 +107,8 @@ pub fn status(controller: &Arc<Controller>, id: &str) -> Reception {
 
 /// How much a recovery that began at `begun_ms` loses with this point of the replica.
 pub fn rpo_ms(controller: &Controller, id: &str, point: &v1::RecoveryPoint, begun_ms: u64) -> u64 {
-    let (point_ms, now_ms) = (point.until_ms.max(point.at_ms), controller.clock.now_ms());
+    let point_ms = point.until_ms.max(point.at_ms);
+    let now_ms = controller.clock.now_ms();
     controller.part::<Incoming>().with(id, |entry| entry.age_ms(point_ms, begun_ms, now_ms))
 }
 
@@ -127,8 +137,10 @@ impl Incoming {
     pub fn readiness(&self, replica: &Replication) -> Readiness {
         let version = self.version(replica);
         let results = self.readiness.lock();
-        let current = results.get(&replica.id).filter(|(tested, _)| *tested == version);
-        current.map_or_else(untested, |(_, result)| result.clone())
+        match results.get(&replica.id) {
+            Some((tested, result)) if *tested == version => result.clone(),
+            _ => untested(),
+        }
     }
 
     pub(super) fn set_readiness(&self, results: BTreeMap<ReplicationId, (Version, Readiness)>) {
@@ -147,10 +159,8 @@ impl Incoming {
     }
 
     pub(super) fn version(&self, replica: &Replication) -> Version {
-        (
-            replica.generation,
-            self.entries.lock().get(&replica.id).and_then(|entry| entry.fingerprint),
-        )
+        let fingerprint = self.entries.lock().get(&replica.id).and_then(|entry| entry.fingerprint);
+        Version { generation: replica.generation, fingerprint }
     }
 
     pub(super) fn note_fingerprint(&self, id: &str, fingerprint: u64) {
@@ -171,7 +181,8 @@ impl Incoming {
                 return Err(Error::aborted("a newer leader of the owner site has opened a stream"));
             }
             let (stream, ended) = oneshot::channel();
-            (entry.stream, entry.term) = (Some(stream), term);
+            entry.stream = Some(stream);
+            entry.term = term;
             Ok(ended)
         })
     }
@@ -237,14 +248,15 @@ impl Incoming {
     }
 
     pub(super) fn count(&self, id: &str, bytes: usize, now_ms: u64) {
-        let (second, bytes) = (now_ms / 1_000, bytes as u64);
+        let second = now_ms / 1_000;
+        let bytes = bytes as u64;
         self.with(id, |entry| {
             entry.link_bytes += bytes;
             match entry.recent.back_mut() {
-                Some(last) if last.0 == second => last.1 += bytes,
-                _ => entry.recent.push_back((second, bytes)),
+                Some(last) if last.second == second => last.bytes += bytes,
+                _ => entry.recent.push_back(Sample { second, bytes }),
             }
-            entry.recent.retain(|(then, _)| then + WINDOW_S > second);
+            entry.recent.retain(|sample| sample.second + WINDOW_S > second);
         });
     }
 
@@ -254,13 +266,18 @@ impl Incoming {
                 Newest::At(at_ms) => Some(entry.age_ms(at_ms, now_ms, now_ms)),
                 Newest::Unknown | Newest::Asked | Newest::Absent => None,
             };
-            let recent = entry.recent.iter().filter(|(then, _)| then + WINDOW_S > now_ms / 1_000);
+            let mut recent_bytes = 0;
+            for sample in &entry.recent {
+                if sample.second + WINDOW_S > now_ms / 1_000 {
+                    recent_bytes += sample.bytes;
+                }
+            }
             Reception {
                 connected: entry.stream.as_ref().is_some_and(|stream| !stream.is_closed()),
                 has_point: matches!(entry.newest, Newest::At(_)),
                 age_ms,
                 link_bytes: entry.link_bytes,
-                link_bytes_per_s: recent.map(|(_, bytes)| bytes).sum::<u64>() / WINDOW_S,
+                link_bytes_per_s: recent_bytes / WINDOW_S,
             }
         })
     }

@@ -60,6 +60,14 @@ struct Read {
     point: Result<v1::ReplicaPoint, Error>,
 }
 
+/// A replica whose newest point has to be read.
+struct DueRead {
+    /// `None` if this version of the replica was never read, which sorts first.
+    due_ms: Option<u64>,
+    version: Version,
+    replica: Replication,
+}
+
 struct Tested {
     spec: Spec,
     at_ms: u64,
@@ -91,24 +99,28 @@ pub fn untested() -> Readiness {
 
 /// Keeps testing whether the replicas would start here. Runs while this controller leads.
 pub async fn rehearse(controller: Arc<Controller>) {
-    let (mut rehearsal, incoming) = (Rehearsal::default(), &controller.part::<Incoming>());
+    let mut rehearsal = Rehearsal::default();
+    let incoming = &controller.part::<Incoming>();
     loop {
         rehearsal.read_points(&controller).await;
         let outdated = incoming.take_outdated();
         rehearsal.tests.retain(|probe, _| !outdated.contains(&probe.vm));
-        let (planning, mut round, mut work) =
-            (Arc::clone(&controller), Round::default(), Duration::ZERO);
+        let planning = Arc::clone(&controller);
+        let mut round = Round::default();
+        let mut work = Duration::ZERO;
         if !rehearsal.points.is_empty() {
             let planned = tokio::task::spawn_blocking(move || {
                 (with_cpu_time(|| rehearsal.plan(&planning)), rehearsal)
             });
             ((round, work), rehearsal) = planned.await.unwrap_or_default();
         }
-        let versioned = |(id, result): (ReplicationId, Readiness)| {
-            let version = rehearsal.points.get(&id)?.version;
-            Some((id, (version, result)))
-        };
-        incoming.set_readiness(round.results.into_iter().filter_map(versioned).collect());
+        let mut readiness = BTreeMap::new();
+        for (id, result) in round.results {
+            if let Some(read) = rehearsal.points.get(&id) {
+                readiness.insert(id, (read.version, result));
+            }
+        }
+        incoming.set_readiness(readiness);
         let is_settled = round.due.is_empty();
         rehearsal.test(&controller, round.due).await;
         sleep(work * SLEEP_FACTOR).await;
@@ -119,25 +131,44 @@ pub async fn rehearse(controller: Arc<Controller>) {
 }
 
 impl Rehearsal {
-    async fn read_points(&mut self, controller: &Arc<Controller>) {
-        let (begun, now_ms) = (Instant::now(), controller.clock.now_ms());
+    /// Forgets the cached points that are outdated, and returns the replicas to read, the most overdue first.
+    fn due_reads(&mut self, controller: &Controller, now_ms: u64) -> Vec<DueRead> {
+        let state = controller.state();
+        let mut known = std::mem::take(&mut self.points);
         let mut due = Vec::new();
-        {
-            let (state, mut known) = (controller.state(), std::mem::take(&mut self.points));
-            for replica in state.dr.replications.values().filter(|it| it.role == Role::Replica) {
-                let version = controller.part::<Incoming>().version(replica);
-                let read = known.remove(&replica.id).filter(|it| it.version == version);
-                let due_ms = read.as_ref().map_or(0, |it| it.due_ms);
-                due.extend((due_ms <= now_ms).then(|| (due_ms, version, replica.clone())));
-                self.points.extend(read.map(|it| (replica.id.clone(), it)));
+        for replica in state.dr.replications.values() {
+            if replica.role != Role::Replica {
+                continue;
+            }
+            let version = controller.part::<Incoming>().version(replica);
+            let mut due_ms = None;
+            if let Some(read) = known.remove(&replica.id)
+                && read.version == version
+            {
+                due_ms = Some(read.due_ms);
+                self.points.insert(replica.id.clone(), read);
+            }
+            if due_ms.is_none_or(|due_ms| due_ms <= now_ms) {
+                due.push(DueRead { due_ms, version, replica: replica.clone() });
             }
         }
-        due.sort_by_key(|(due_ms, ..)| *due_ms);
+        drop(state);
+        due.sort_by_key(|read| read.due_ms);
+        due
+    }
+
+    async fn read_points(&mut self, controller: &Arc<Controller>) {
+        let begun = Instant::now();
+        let now_ms = controller.clock.now_ms();
+        let due = self.due_reads(controller, now_ms);
         let newest = v1::PointChoice::default();
         for batch in due.chunks(JOBS_AT_ONCE) {
-            let reads =
-                Vec::from_iter(batch.iter().map(|it| points::point(controller, &it.2, &newest)));
-            for ((_, version, replica), point) in batch.iter().zip(join_all(reads).await) {
+            let mut reads = Vec::new();
+            for read in batch {
+                reads.push(points::point(controller, &read.replica, &newest));
+            }
+            for (DueRead { version, replica, .. }, point) in batch.iter().zip(join_all(reads).await)
+            {
                 let wait_ms = match &point {
                     Err(error) if error.kind() != ErrorKind::NotFound => {
                         RETEST_MS_MIN / RETRIES_PER_RETEST
@@ -154,13 +185,17 @@ impl Rehearsal {
     }
 
     fn plan(&self, controller: &Controller) -> Round {
-        let (mut round, mut by_site) = (Round::default(), BTreeMap::<ClusterId, Vec<_>>::new());
+        let mut round = Round::default();
+        let mut by_site = BTreeMap::<ClusterId, Vec<Arriving>>::new();
         let mut without_backups = BTreeMap::new();
         for (id, read) in &self.points {
             let state = controller.state();
             let Some(replica) = state.dr.replications.get(id) else { continue };
-            let point = read.point.as_ref().map_err(Clone::clone);
-            match point.and_then(|point| arriving(&state, replica, point, None)) {
+            let vms = match &read.point {
+                Ok(point) => arriving(&state, replica, point, None),
+                Err(error) => Err(error.clone()),
+            };
+            match vms {
                 Ok(vms) => {
                     if let Some(why) = vms.iter().find_map(|it| state.missing_backup_policy(&it.vm))
                     {
@@ -199,70 +234,60 @@ impl Rehearsal {
         vms.sort_by_key(|it| (it.runs, urgency(&it.vm)));
         let draft = state.with_groups_of(vms.iter().filter(|it| it.runs).map(|it| &it.vm));
         let mut planner = Planner::new(&draft);
-        for Arriving { replication, id, vm, runs, needs_node } in &vms {
-            let on = |node| Probe { vm: *id, node };
-            let tests = self.tests.range(on(NodeId(0))..).take_while(|(it, _)| it.vm == *id);
-            let tests =
-                tests.filter(|(_, it)| it.spec == vm.spec).map(|(probe, it)| (probe.node, it));
-            let tests = BTreeMap::from_iter(tests);
-            let failed = |(node, test): (&NodeId, &&Tested)| match &test.result {
-                ProbeResult::Failed(why) => Some((*node, why.clone())),
-                _ => None,
-            };
-            let failures = BTreeMap::from_iter(tests.iter().filter_map(failed));
-            let tried = BTreeSet::from_iter(failures.keys().copied());
-            // A VM that may wait for a node must still have a usable key and files, which any node can test.
-            let untried = BTreeSet::new();
-            let anywhere =
-                PlacementRequest { vm, wanted: None, tried: &untried, leaving: None, task: None };
-            let mut tester = None;
-            if !*needs_node && planner.choose(&anywhere).is_err() {
-                let mut online = state.compute_nodes().filter(|it| it.is_online()).map(|it| it.id);
-                tester = online.find(|node| !tried.contains(node));
+        for arriving in &vms {
+            let Arriving { replication, id, vm, runs, needs_node } = arriving;
+            let tests = self.tests_of(arriving);
+            let mut failed_on = BTreeSet::new();
+            for (node, test) in &tests {
+                if matches!(test.result, ProbeResult::Failed(_)) {
+                    failed_on.insert(*node);
+                }
             }
-            let chosen = planner.choose(&PlacementRequest {
-                vm,
-                wanted: None,
-                tried: &tried,
-                leaving: None,
-                task: None,
-            });
-            let node = chosen.as_ref().ok().map(|choice| choice.node);
-            let is_due = |node: &NodeId| tests.get(node).is_none_or(|it| self.due_ms(it) <= now_ms);
-            let due = tried.iter().copied().chain(node).chain(tester).filter(is_due);
-            round.due.extend(due.map(|node| (on(node), vm.clone())));
-            let result = match (chosen, failures.first_key_value()) {
-                (Ok(choice), _) => match tests.get(&choice.node).map(|it| &it.result) {
-                    Some(ProbeResult::Passed) => Readiness::Ready(String::new()),
-                    Some(ProbeResult::StorageFull(why)) => Readiness::NotReady(why.clone()),
-                    Some(ProbeResult::Unanswered(why)) => Readiness::Unknown(format!(
-                        "{} could not test VM {}: {why}",
-                        state.node_name(choice.node),
-                        vm.spec.name
-                    )),
-                    _ => untested(),
-                },
-                (Err(none), _) if tester.is_some() => {
-                    match tester.and_then(|node| tests.get(&node)).map(|it| &it.result) {
-                        Some(ProbeResult::StorageFull(why)) => Readiness::NotReady(why.clone()),
-                        _ if *runs => Readiness::Unknown(none.to_string()),
-                        _ => continue,
+
+            // A VM that may wait for a node must still have a usable key and files, which any node can test.
+            let mut tester = None;
+            if !*needs_node && planner.choose(&request(vm, &BTreeSet::new())).is_err() {
+                tester = any_online_node(state, &failed_on);
+            }
+            let chosen = planner.choose(&request(vm, &failed_on));
+            let chosen_node = chosen.as_ref().ok().map(|choice| choice.node);
+            for node in failed_on.iter().copied().chain(chosen_node).chain(tester) {
+                if tests.get(&node).is_none_or(|test| self.due_ms(test) <= now_ms) {
+                    round.due.push((Probe { vm: *id, node }, vm.clone()));
+                }
+            }
+
+            match chosen {
+                Ok(choice) => {
+                    round.note(replication, readiness_on(state, vm, choice.node, &tests));
+                    if *runs {
+                        planner.take(choice.node, vm);
                     }
                 }
-                (Err(_), Some((node, why))) => Readiness::NotReady(format!(
-                    "VM {} could not start on {}: {why}",
-                    vm.spec.name,
-                    state.node_name(*node)
-                )),
-                (Err(_), None) if !*needs_node && !*runs => continue,
-                (Err(none), None) if !*needs_node => Readiness::Unknown(none.to_string()),
-                (Err(none), None) => Readiness::NotReady(none.to_string()),
-            };
-            round.note(replication, result);
-            if let Some(node) = node.filter(|_| *runs) {
-                planner.take(node, vm);
+                Err(no_node) => {
+                    let why = no_node.to_string();
+                    if let Some(result) =
+                        readiness_without_node(state, arriving, why, tester, &tests)
+                    {
+                        round.note(replication, result);
+                    }
+                }
             }
         }
+    }
+
+    /// The cached tests of a VM that were made with its present specification.
+    fn tests_of(&self, arriving: &Arriving) -> BTreeMap<NodeId, &Tested> {
+        let mut tests = BTreeMap::new();
+        for (probe, test) in self.tests.range(Probe { vm: arriving.id, node: NodeId(0) }..) {
+            if probe.vm != arriving.id {
+                break;
+            }
+            if test.spec == arriving.vm.spec {
+                tests.insert(probe.node, test);
+            }
+        }
+        tests
     }
 
     fn retest_ms(&self) -> u64 {
@@ -275,16 +300,18 @@ impl Rehearsal {
     }
 
     pub(super) async fn test(&mut self, controller: &Controller, mut due: Vec<(Probe, Vm)>) {
-        let (begun, now_ms) = (Instant::now(), controller.clock.now_ms());
+        let begun = Instant::now();
+        let now_ms = controller.clock.now_ms();
         let oldest_ms = now_ms.saturating_sub(3 * self.retest_ms());
         let is_online =
             |node: NodeId| controller.state().nodes.get(&node).is_some_and(Node::is_online);
         self.tests.retain(|probe, it| it.at_ms >= oldest_ms && is_online(probe.node));
         due.sort_by_key(|(probe, _)| self.tests.get(probe).map(|it| it.at_ms));
         for batch in due.chunks(JOBS_AT_ONCE) {
-            let tests = Vec::from_iter(
-                batch.iter().map(|(probe, vm)| test_start(controller, probe.node, vm)),
-            );
+            let mut tests = Vec::new();
+            for (probe, vm) in batch {
+                tests.push(test_start(controller, probe.node, vm));
+            }
             for ((probe, vm), result) in batch.iter().zip(join_all(tests).await) {
                 self.record(*probe, vm, now_ms, result);
             }
@@ -297,6 +324,67 @@ impl Rehearsal {
     pub(super) fn record(&mut self, probe: Probe, vm: &Vm, at_ms: u64, result: ProbeResult) {
         self.tests.insert(probe, Tested { spec: vm.spec.clone(), at_ms, result });
     }
+}
+
+fn request<'a>(vm: &'a Vm, tried: &'a BTreeSet<NodeId>) -> PlacementRequest<'a> {
+    PlacementRequest { vm, wanted: None, tried, leaving: None, task: None }
+}
+
+fn any_online_node(state: &State, except: &BTreeSet<NodeId>) -> Option<NodeId> {
+    let node = state.compute_nodes().find(|node| node.is_online() && !except.contains(&node.id))?;
+    Some(node.id)
+}
+
+/// The readiness of a VM for which placement has chosen `node`.
+fn readiness_on(
+    state: &State,
+    vm: &Vm,
+    node: NodeId,
+    tests: &BTreeMap<NodeId, &Tested>,
+) -> Readiness {
+    let Some(test) = tests.get(&node) else { return untested() };
+    match &test.result {
+        ProbeResult::Passed => Readiness::Ready(String::new()),
+        ProbeResult::StorageFull(why) => Readiness::NotReady(why.clone()),
+        ProbeResult::Unanswered(why) => Readiness::Unknown(format!(
+            "{} could not test VM {}: {why}",
+            state.node_name(node),
+            vm.spec.name
+        )),
+        _ => untested(),
+    }
+}
+
+/// The readiness of a VM for which placement has found no node, for the reason `why_no_node`. `tester` is the node that
+/// tests the VM instead. Returns `None` if the VM does not affect the readiness of its replication.
+fn readiness_without_node(
+    state: &State,
+    arriving: &Arriving,
+    why_no_node: String,
+    tester: Option<NodeId>,
+    tests: &BTreeMap<NodeId, &Tested>,
+) -> Option<Readiness> {
+    if let Some(tester) = tester {
+        if let Some(test) = tests.get(&tester)
+            && let ProbeResult::StorageFull(why) = &test.result
+        {
+            return Some(Readiness::NotReady(why.clone()));
+        }
+    } else {
+        for (node, test) in tests {
+            if let ProbeResult::Failed(why) = &test.result {
+                return Some(Readiness::NotReady(format!(
+                    "VM {} could not start on {}: {why}",
+                    arriving.vm.spec.name,
+                    state.node_name(*node)
+                )));
+            }
+        }
+        if arriving.needs_node {
+            return Some(Readiness::NotReady(why_no_node));
+        }
+    }
+    if arriving.runs { Some(Readiness::Unknown(why_no_node)) } else { None }
 }
 
 impl Round {
@@ -319,7 +407,8 @@ pub(super) fn arriving(
     if state.is_shut_down() {
         return Err(Error::refused(SHUT_DOWN));
     }
-    let one = |id: VmId| {
+    let mut vms = Vec::new();
+    for id in replica.joined() {
         let sent = points::vm_of(replica, point, id)?;
         reported::check(state, replica, sent)?;
         let (mut vm, _) = Arrival::of(state, replica, plan).draft(sent)?;
@@ -327,7 +416,8 @@ pub(super) fn arriving(
         // Keep only the start dependencies on VMs that this site owns. Any other VM that this one depends on either
         // fails over together with it, or stays at the other site.
         vm.rules.start_after.retain(|other| state.is_owned(*other));
-        Ok(Arriving { replication: replica.id.clone(), id, vm, runs: sent.runs, needs_node: true })
-    };
-    replica.joined().map(one).collect()
+        let replication = replica.id.clone();
+        vms.push(Arriving { replication, id, vm, runs: sent.runs, needs_node: true });
+    }
+    Ok(vms)
 }

@@ -98,7 +98,7 @@ fn new_members(
             return Err(Error::already_exists(still_here(state, peer, kept, &sent.name)));
         }
         check_macs(state, &arrival.draft(sent)?.0)?;
-        vms.insert(vm.id, layout.place((sent, vm), &ReplicaVm::default(), &Origins::new(), 0)?);
+        vms.insert(vm.id, layout.place(sent, vm, &ReplicaVm::default(), &Origins::new(), 0)?);
     }
     Ok(vms)
 }
@@ -168,8 +168,8 @@ pub async fn seed(controller: &Arc<Controller>, replication: &Replication) -> Re
                 restore(controller, &access, &backup, vm).await
             };
             match seeded.await {
-                Err(status) if status.kind() != ErrorKind::Aborted => {
-                    tracing::warn!(vm_id = %id, error = status.message(), "cannot seed a replica");
+                Err(error) if error.kind() != ErrorKind::Aborted => {
+                    tracing::warn!(vm_id = %id, error = error.message(), "cannot seed a replica");
                 }
                 other => other?,
             }

@@ -19,40 +19,66 @@ use crate::base::error::Error;
 pub fn check(state: &State, replication: &Replication, vm: &v1::ReplicaVm) -> Result<(), Error> {
     let Described { id, files, .. } = Described::of(vm)?;
     let layout = Layout { state, id: &replication.id, peer: replication.peer };
-    let placed = replication.vms.get(&id).into_iter().flat_map(|it| it.files.values());
-    let placed = Vec::from_iter(placed.map(|file| file.path.as_str()));
-    // Also accept a chosen path with the suffix `.new`. The receiving mover adds that suffix when this site's old copy
-    // of the VM has a read-only file at the path.
-    let is_placed = |path: &str| {
-        placed.contains(&path)
-            || (placed.contains(&path.trim_end_matches(".new"))
-                && layout.storage_of(path).is_some())
+    let mut placed = Vec::new();
+    if let Some(replica) = replication.vms.get(&id) {
+        for file in replica.files.values() {
+            placed.push(file.path.as_str());
+        }
+    }
+    let kept = match state.vms.get(&id) {
+        Some(old_copy) => record::sources(state, old_copy),
+        None => Vec::new(),
     };
-    let kept = state.vms.get(&id).map(|kept| record::sources(state, kept)).unwrap_or_default();
     for listed in &vm.files {
-        let path = listed.file.as_ref().map_or("", |file| file.path.as_str());
+        let path = match &listed.file {
+            Some(file) => file.path.as_str(),
+            None => "",
+        };
         // Take the writability from the VM's description, not from its list of files, because the description decides
         // whether the VM opens the file for writing.
         let is_writable = files.iter().any(|it| it.name == listed.name && it.slot.is_some());
-        let is_kept = kept.iter().any(|source| {
-            source.file.as_ref().is_some_and(|file| file.path == path)
-                && source.slot.is_some() == is_writable
-        });
-        if !is_placed(path) && !is_kept {
+        if !is_placed(&layout, &placed, path) && !is_kept(&kept, path, is_writable) {
             return Err(foreign(vm, path));
         }
     }
-    match &vm.memory {
-        Some(file) if !is_state_file(state, id, file) => Err(foreign(vm, &file.path)),
-        _ => Ok(()),
+    if let Some(file) = &vm.memory
+        && !is_state_file(state, id, file)
+    {
+        return Err(foreign(vm, &file.path));
     }
+    Ok(())
+}
+
+/// Whether the path is one of those chosen for the replica, which are `placed`.
+fn is_placed(layout: &Layout<'_>, placed: &[&str], path: &str) -> bool {
+    if placed.contains(&path) {
+        return true;
+    }
+    // Also accept a chosen path with the suffix `.new`. The receiving mover adds that suffix when this site's old copy
+    // of the VM has a read-only file at the path.
+    placed.contains(&path.trim_end_matches(".new")) && layout.storage_of(path).is_some()
+}
+
+/// Whether this site's old copy of the VM, whose files are `kept`, opens the file in the same way.
+fn is_kept(kept: &[v1::BackupSource], path: &str, is_writable: bool) -> bool {
+    for source in kept {
+        if let Some(file) = &source.file
+            && file.path == path
+            && source.slot.is_some() == is_writable
+        {
+            return true;
+        }
+    }
+    false
 }
 
 /// Whether the file's path has the form `<storage>/state/<vm>.<epoch>.<number>.state`.
 fn is_state_file(state: &State, id: VmId, file: &v1::StateFile) -> bool {
     let prefix = Path::new(&agents::storage(state)).join(format!("state/{id}.{}.", file.epoch));
-    let rest = prefix.to_str().and_then(|prefix| file.path.strip_prefix(prefix));
-    rest.and_then(|rest| rest.strip_suffix(".state")).is_some_and(|it| it.parse::<u64>().is_ok())
+    let Some(prefix) = prefix.to_str() else { return false };
+    let Some(rest) = file.path.strip_prefix(prefix) else { return false };
+    let Some(number) = rest.strip_suffix(".state") else { return false };
+    number.parse::<u64>().is_ok()
 }
 
 fn foreign(vm: &v1::ReplicaVm, path: &str) -> Error {

@@ -35,6 +35,13 @@ const ANSWERS_MAX: usize = 8;
 
 type Frames = crate::base::rpc::Incoming<v1::ReplicaFrame>;
 
+/// What the owner sends on an open stream.
+struct Source {
+    frames: Frames,
+    /// Whether its data movers can also send pages straight to the receiver.
+    is_direct: bool,
+}
+
 /// Serves `SiteLink.Replicate`.
 pub async fn replicate(
     controller: &Arc<Controller>,
@@ -55,13 +62,8 @@ pub async fn replicate(
     // stream. The receiving mover must be able to end during such a stall, because a failover needs the locks that it
     // holds.
     let (answers, queue) = mpsc::channel(ANSWERS_MAX);
-    let task = tokio::spawn(serve(
-        Arc::clone(controller),
-        replication,
-        (input, is_direct),
-        answers,
-        displaced,
-    ));
+    let source = Source { frames: input, is_direct };
+    let task = tokio::spawn(serve(Arc::clone(controller), replication, source, answers, displaced));
     let failure = futures::stream::once(task).filter_map(|ended| async move {
         let result = ended.unwrap_or_else(|error| Err(Error::internal(error.to_string())));
         result.err().map(Err::<v1::ReplicaFrame, Error>)
@@ -101,14 +103,14 @@ async fn configure(
 async fn serve(
     controller: Arc<Controller>,
     replication: Replication,
-    input: (Frames, bool),
+    source: Source,
     answers: mpsc::Sender<v1::ReplicaFrame>,
     displaced: oneshot::Receiver<()>,
 ) -> Result<(), Error> {
     let id = &replication.id;
     let outdated =
         until(&controller, |state| steps::is_outdated(state, &replication).then_some(()));
-    let relayed = while_leading(&controller, relay(&controller, &replication, input, &answers));
+    let relayed = while_leading(&controller, relay(&controller, &replication, source, &answers));
     let result = tokio::select! {
         biased;
         _ = outdated => Err(Error::aborted("the replica's role or VMs have changed")),
@@ -116,8 +118,10 @@ async fn serve(
         () = answers.closed() => Ok(()),
         result = relayed => result,
     };
-    if let Some(status) = result.as_ref().err().filter(|it| it.kind() != ErrorKind::Aborted) {
-        controller.part::<Problems>().note(id, status.message());
+    if let Err(error) = &result
+        && error.kind() != ErrorKind::Aborted
+    {
+        controller.part::<Problems>().note(id, error.message());
     }
     result
 }
@@ -125,13 +129,13 @@ async fn serve(
 async fn relay(
     controller: &Arc<Controller>,
     replication: &Replication,
-    (input, is_direct): (Frames, bool),
+    source: Source,
     answers: &mpsc::Sender<v1::ReplicaFrame>,
 ) -> Result<(), Error> {
     let files = replication.vms.values().flat_map(|vm| vm.files.values());
     let job = v1::ReceiveJob {
         replica: None,
-        listen: is_direct.then(Default::default),
+        listen: if source.is_direct { Some(Default::default()) } else { None },
         journal_s: replication.settings.journal_s,
         journal_bytes: replication.journal_bytes(files.map(|file| file.bytes).sum()),
         now_ms: controller.clock.now_ms(),
@@ -140,7 +144,7 @@ async fn relay(
     let job = |replica| Job::Receive(v1::ReceiveJob { replica, ..job });
     let mover = start(controller, replication, job).await?;
     let receiving = Receiving::new(controller, replication);
-    let inward = inward(&receiving, input, mover.sender());
+    let inward = inward(&receiving, source.frames, mover.sender());
     tokio::select! {
         result = outward(&receiving, mover, answers) => result,
         result = inward => result,

@@ -120,7 +120,7 @@ fn address(vm: &LocalVm) -> Option<String> {
 
 fn place(state: &State, vm: &Vm, old: &ReplicaVm, before: &Origins) -> ReplicaVm {
     let (layout, sent) = (Layout { state, id: ID, peer: PEER }, sent(vm));
-    layout.place((&sent, &Described::of(&sent).unwrap()), old, before, 5).unwrap()
+    layout.place(&sent, &Described::of(&sent).unwrap(), old, before, 5).unwrap()
 }
 
 fn plain_path(name: &str) -> String {
@@ -569,7 +569,7 @@ fn a_replica_records_its_networks_from_cluster_version_3_on() {
 fn only_a_seeded_replica_of_the_same_generation_takes_a_stream() {
     let code = |replication, generation| {
         let open = v1::StreamOpen { generation, ..Default::default() };
-        stream::check_open(replication, &open).err().map(|status| status.kind())
+        stream::check_open(replication, &open).err().map(|error| error.kind())
     };
     assert_eq!(code(Some(replication()), 3), None);
     assert_eq!(code(None, 3), Some(ErrorKind::NotFound));

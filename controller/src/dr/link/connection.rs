@@ -41,8 +41,8 @@ pub struct Contact {
     pub reachable: bool,
     /// Why the site is unreachable; empty if it is reachable or has not been contacted yet.
     pub problem: String,
-    /// When the site last answered, or 0 if it never has.
-    pub last_seen_ms: u64,
+    /// When the site last answered.
+    pub last_seen_ms: Option<u64>,
     pub round_trip_us: u64,
 }
 
@@ -71,8 +71,13 @@ impl Connection {
 #[derive(Default)]
 pub(super) struct Peer {
     known: Mutex<Known>,
-    /// A lock that is held during a search for the other site's leader. It stores when and why the last search failed.
-    search: tokio::sync::Mutex<Option<(Instant, Error)>>,
+    /// A lock that is held during a search for the other site's leader. It stores the failure of the last search.
+    search: tokio::sync::Mutex<Option<FailedSearch>>,
+}
+
+struct FailedSearch {
+    at: Instant,
+    error: Error,
 }
 
 #[derive(Default)]
@@ -83,14 +88,15 @@ struct Known {
     contact: Contact,
     /// When the site last called this controller.
     called_at: Option<Instant>,
-    /// The cluster version that the site last reported, or 0 if it has reported none.
-    cluster_version: u32,
+    /// The cluster version that the site last reported.
+    cluster_version: Option<u32>,
 }
 
 impl Peer {
     pub(super) fn forget_contact(&self) {
         let mut known = self.known.lock();
-        (known.contact, known.is_suspect) = (Contact::default(), true);
+        known.contact = Contact::default();
+        known.is_suspect = true;
     }
 
     /// The cached connection to the other site's leader. `None` if a call on it has failed, or if it trusts a CA other
@@ -99,7 +105,11 @@ impl Peer {
     /// handshake.
     fn trusted_leader(&self, pin: Option<CaPin>) -> Option<Arc<Connection>> {
         let known = self.known.lock();
-        known.leader.clone().filter(|leader| !known.is_suspect && Some(leader.pin) == pin)
+        let leader = known.leader.as_ref()?;
+        if known.is_suspect || Some(leader.pin) != pin {
+            return None;
+        }
+        Some(Arc::clone(leader))
     }
 }
 
@@ -118,7 +128,8 @@ pub async fn bulk(controller: &Arc<Controller>, site: ClusterId) -> Result<Clien
 }
 
 async fn leader(controller: &Controller, site: ClusterId) -> Result<Arc<Connection>, Error> {
-    let (peer, asked_at) = (peer(controller, site), Instant::now());
+    let peer = peer(controller, site);
+    let asked_at = Instant::now();
     let pin = || controller.state().dr.sites.get(&site)?.ca_pin.parse::<CaPin>().ok();
     if let Some(leader) = peer.trusted_leader(pin()) {
         return Ok(leader);
@@ -127,15 +138,21 @@ async fn leader(controller: &Controller, site: ClusterId) -> Result<Arc<Connecti
     if let Some(leader) = peer.trusted_leader(pin()) {
         return Ok(leader);
     }
-    if let Some((_, status)) = last_failure.as_ref().filter(|(at, _)| *at > asked_at) {
-        return Err(status.clone());
+    if let Some(failure) = &*last_failure
+        && failure.at > asked_at
+    {
+        return Err(failure.error.clone());
     }
     let last = peer.known.lock().leader.clone();
     let found = search(controller, site, last).await;
-    let found = found.map_err(|status| named(&controller.state().site_name(site), &status));
-    *last_failure = found.as_ref().err().map(|status| (Instant::now(), status.clone()));
+    let found = found.map_err(|error| named(&controller.state().site_name(site), &error));
+    *last_failure = match &found {
+        Ok(_) => None,
+        Err(error) => Some(FailedSearch { at: Instant::now(), error: error.clone() }),
+    };
     let mut known = peer.known.lock();
-    (known.leader, known.is_suspect) = (found.as_ref().ok().cloned(), false);
+    known.leader = found.as_ref().ok().cloned();
+    known.is_suspect = false;
     found
 }
 
@@ -152,8 +169,10 @@ async fn search(
     let tls = tls(controller, pin)?;
     let mut probes = Vec::new();
     for address in &site.addresses {
-        let last = last.clone().filter(|last| last.address == *address && last.pin == pin);
-        let connection = last.unwrap_or_else(|| Arc::new(Connection::new(address, pin, &tls)));
+        let connection = match &last {
+            Some(last) if last.address == *address && last.pin == pin => Arc::clone(last),
+            _ => Arc::new(Connection::new(address, pin, &tls)),
+        };
         let probe = async move {
             let mut client = connection.calls.clone();
             client.witness(v1::WitnessRequest::default()).await?;
@@ -181,21 +200,23 @@ pub(super) async fn first_answer<T>(
     for (address, call) in calls {
         pending.push(async move { (address, timeout(CALL_TIMEOUT, call).await) });
     }
-    let (mut refusal, mut problems) = (None, Vec::new());
+    let mut refusal = None;
+    let mut problems = Vec::new();
     while let Some((address, result)) = pending.next().await {
         match result.unwrap_or_else(|_| Err(no_answer())) {
             Ok(answer) => return Ok(answer),
-            Err(status) if is_broken(&status) => {
-                problems.push(format!("{address}: {}", cause(&status)));
+            Err(error) if is_broken(&error) => {
+                problems.push(format!("{address}: {}", cause(&error)));
             }
-            Err(status) => refusal = Some(status),
+            Err(error) => refusal = Some(error),
         }
     }
+    if let Some(refusal) = refusal {
+        return Err(refusal);
+    }
     problems.sort();
-    Err(refusal.unwrap_or_else(|| {
-        let problems = problems.join("; ");
-        Error::aborted(format!("no leader answers ({problems}); check the site and the link"))
-    }))
+    let problems = problems.join("; ");
+    Err(Error::aborted(format!("no leader answers ({problems}); check the site and the link")))
 }
 
 fn no_answer() -> Error {
@@ -213,19 +234,18 @@ fn cause(error: &Error) -> String {
     excerpt(&error.reason())
 }
 
-/// Adds the site's name to an error, and replaces any status code that a client would mistake for a failure of this
-/// cluster.
+/// Adds the site's name to an error, and replaces any kind that a client would mistake for a failure of this cluster.
 pub(super) fn named(site: &str, error: &Error) -> Error {
-    let code = match error.kind() {
+    let kind = match error.kind() {
         _ if is_broken(error) => ErrorKind::Aborted,
         ErrorKind::Unauthenticated | ErrorKind::Denied => ErrorKind::Refused,
-        code => code,
+        kind => kind,
     };
-    let cause = match code {
+    let cause = match kind {
         ErrorKind::Unsupported => "its controllers are too old; upgrade them".to_owned(),
         _ => cause(error),
     };
-    Error::new(code, format!("site {site}: {cause}"))
+    Error::new(kind, format!("site {site}: {cause}"))
 }
 
 /// Records a failed call, and returns the error to pass on. The error is ABORTED if the call's outcome is unknown.
@@ -258,18 +278,19 @@ pub fn contact(controller: &Arc<Controller>, site: ClusterId) -> Contact {
     peer(controller, site).known.lock().contact.clone()
 }
 
-/// The cluster version that a site last reported, or 0 if it has reported none.
-pub fn cluster_version(controller: &Controller, site: ClusterId) -> u32 {
+/// The cluster version that a site last reported.
+pub fn cluster_version(controller: &Controller, site: ClusterId) -> Option<u32> {
     peer(controller, site).known.lock().cluster_version
 }
 
-pub(super) fn note_cluster_version(controller: &Controller, site: ClusterId, version: u32) {
+pub(super) fn note_cluster_version(controller: &Controller, site: ClusterId, version: Option<u32>) {
     peer(controller, site).known.lock().cluster_version = version;
 }
 
 /// Records the round trip of an exchange, in microseconds, or why it has failed.
 pub(super) fn note_contact(controller: &Controller, site: ClusterId, result: Result<u64, &Error>) {
-    let (peer, last_seen_ms) = (peer(controller, site), controller.clock.now_ms());
+    let peer = peer(controller, site);
+    let last_seen_ms = Some(controller.clock.now_ms());
     let mut known = peer.known.lock();
     let contact = &mut known.contact;
     match result {
@@ -284,7 +305,8 @@ pub(super) fn note_contact(controller: &Controller, site: ClusterId, result: Res
             if contact.problem.is_empty() {
                 tracing::warn!(%site, problem = error.message(), "the site is unreachable");
             }
-            (contact.reachable, contact.problem) = (false, error.message().to_owned());
+            contact.reachable = false;
+            error.message().clone_into(&mut contact.problem);
         }
     }
 }
@@ -325,9 +347,9 @@ mod tests {
 
     #[test]
     fn a_remote_error_names_the_site_and_unavailable_becomes_aborted() {
-        let status = named("west", &Error::unavailable("not\nthe leader"));
+        let error = named("west", &Error::unavailable("not\nthe leader"));
         assert_eq!(
-            (status.kind(), status.message()),
+            (error.kind(), error.message()),
             (ErrorKind::Aborted, "site west: not the leader")
         );
         assert_eq!(named("west", &Error::not_found("gone")).kind(), ErrorKind::NotFound);
@@ -343,7 +365,7 @@ mod tests {
     #[tokio::test]
     async fn a_refusal_is_preferred_to_the_answer_of_a_follower() {
         let answers = [Error::denied("expired"), Error::unavailable("not the leader")];
-        let calls = answers.map(|status| (String::new(), ready(Err::<(), _>(status))));
+        let calls = answers.map(|error| (String::new(), ready(Err::<(), _>(error))));
         assert_eq!(first_answer(calls.into()).await.unwrap_err().message(), "expired");
     }
 }

@@ -92,15 +92,21 @@ pub async fn watch_quorum(controller: Arc<Controller>) -> anyhow::Result<()> {
     let mut tick = every_second();
     loop {
         tick.tick().await;
-        let (began, status) = (boot_ms(), controller.raft.status());
+        let began = boot_ms();
+        let status = controller.raft.status();
         if status.is_leader() {
             if controller.raft.confirm_leadership().await.is_ok() {
                 controller.part::<Links>().presence.lock().note_quorum(began);
             }
         } else if !controller.state().dr.sites.is_empty() {
-            let others = status.voters.iter().filter(|(id, _)| **id != status.node_id);
-            let channels = others.filter_map(|(id, node)| controller.links.peer(*id, node).ok());
-            let asks = Vec::from_iter(channels.map(|channel| ask(&controller, channel)));
+            let mut asks = Vec::new();
+            for (id, node) in &status.voters {
+                if *id != status.node_id
+                    && let Ok(channel) = controller.links.peer(*id, node)
+                {
+                    asks.push(ask(&controller, channel));
+                }
+            }
             join_all(asks).await;
         }
     }

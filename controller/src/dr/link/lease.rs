@@ -116,25 +116,25 @@ pub async fn set_witness(
     commit_mode(controller, &own, automatic).await?;
     let notified = match safeguards::record_witnesses(controller).await {
         Ok(()) => notify_peer(controller, &own, automatic).await,
-        Err(status) => Err(status),
+        Err(error) => Err(error),
     };
-    let status = match notified {
+    let error = match notified {
         // The witness votes for a failover only if the owner has asked it for a lease in this generation. So ask now,
         // instead of at the next renewal.
         Ok(()) => {
             match ask_witness(controller, witness, vec![Claim::of(&own, own.generation)]).await {
                 Ok(_) => return Ok(()),
-                Err(status) => status,
+                Err(error) => error,
             }
         }
-        Err(status) if status.kind() == ErrorKind::Refused && own.automatic.is_none() => {
+        Err(error) if error.kind() == ErrorKind::Refused && own.automatic.is_none() => {
             commit_mode(controller, &own, None).await?;
-            return Err(status);
+            return Err(error);
         }
-        Err(status) => status,
+        Err(error) => error,
     };
-    let text = format!("{}; failover may still be manual, so repeat the command", status.message());
-    Err(Error::new(status.kind(), text))
+    let text = format!("{}; failover may still be manual, so repeat the command", error.message());
+    Err(Error::new(error.kind(), text))
 }
 
 fn check_vms_and_witness(

@@ -176,7 +176,7 @@ pub async fn pair(
         let (connection, message) = (Connection::new(address, token.ca_pin, &tls), message.clone());
         calls.push((address.clone(), call_pair(connection, message)));
     }
-    let reply = first_answer(calls).await.map_err(|status| named(name, &status))?;
+    let reply = first_answer(calls).await.map_err(|error| named(name, &error))?;
     let mut site = read_site(reply.site.unwrap_or_default(), name, request.quota_bytes)?;
     site.only_mapped_networks = request.only_mapped_networks;
     if site.id != token.cluster || site.ca_pin != token.ca_pin.to_string() {

@@ -1,6 +1,7 @@
 //! Runs the replica's part in automatic failover.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
 use bellwether_controller_steps::dr as steps;
@@ -13,7 +14,8 @@ use crate::base::commit::Leading;
 use crate::base::controller::Controller;
 
 pub(super) async fn watch_owners(controller: Arc<Controller>, term: u64) {
-    let (site, mut tasks) = (Leading(controller), JoinSet::new());
+    let site = Leading(controller);
+    let mut tasks = JoinSet::new();
     let mut polls = BTreeMap::<ClusterId, AbortHandle>::new();
     let mut failovers = BTreeMap::<ReplicationId, AbortHandle>::new();
     let mut tick = every_second();
@@ -24,16 +26,17 @@ pub(super) async fn watch_owners(controller: Arc<Controller>, term: u64) {
         failovers.retain(|_, task| !task.is_finished());
         let (witnesses, voted) = steps::review_replicas(&site, term);
         for own in voted {
-            let site = site.clone();
-            failovers.entry(own.id.clone()).or_insert_with(|| {
-                tasks.spawn(async move { steps::take_over(&site, term, &own).await })
-            });
+            if let Entry::Vacant(entry) = failovers.entry(own.id.clone()) {
+                let site = site.clone();
+                entry.insert(tasks.spawn(async move { steps::take_over(&site, term, &own).await }));
+            }
         }
         for witness in witnesses {
-            let site = site.clone();
-            polls.entry(witness).or_insert_with(|| {
-                tasks.spawn(async move { steps::poll_witness(&site, term, witness).await })
-            });
+            if let Entry::Vacant(entry) = polls.entry(witness) {
+                let site = site.clone();
+                let poll = async move { steps::poll_witness(&site, term, witness).await };
+                entry.insert(tasks.spawn(poll));
+            }
         }
     }
 }

@@ -58,12 +58,16 @@ pub fn peer_view(view: v1::ReplicationView) -> PeerView {
 }
 
 fn reports(view: &v1::SiteView) -> Reports {
-    let report = |it: &v1::ReplicationView| Report {
-        view: peer_view(it.clone()),
-        is_paused: it.paused,
-        promise_ms: it.promise_ms,
-    };
-    view.replications.iter().map(|it| (it.id.clone(), report(it))).collect()
+    let mut reports = Reports::new();
+    for replication in &view.replications {
+        let report = Report {
+            view: peer_view(replication.clone()),
+            is_paused: replication.paused,
+            promise_ms: replication.promise_ms,
+        };
+        reports.insert(replication.id.clone(), report);
+    }
+    reports
 }
 
 fn site_view(state: &State, site: ClusterId) -> v1::SiteView {
@@ -77,7 +81,8 @@ fn site_view(state: &State, site: ClusterId) -> v1::SiteView {
 }
 
 pub(super) async fn sync_with_site(controller: Arc<Controller>, term: u64, site: ClusterId) {
-    let (log, mut has_doubted) = (Leading::of(&controller), false);
+    let log = Leading::of(&controller);
+    let mut has_doubted = false;
     let mut tick = every_second();
     loop {
         tick.tick().await;
@@ -107,7 +112,8 @@ async fn exchange(controller: &Arc<Controller>, term: u64, site: ClusterId) -> R
     let mut client = client(controller, site).await?;
     let call = async {
         let request = site_view(&controller.state(), site);
-        let (asked, asked_us) = (announced(&controller.state(), site), controller.clock.now_us());
+        let asked = announced(&controller.state(), site);
+        let asked_us = controller.clock.now_us();
         let generations = generations_of(&request);
         let reply = answer(controller, site, client.sync(request)).await?;
         let round_trip_us = controller.clock.now_us() - asked_us;
@@ -118,7 +124,7 @@ async fn exchange(controller: &Arc<Controller>, term: u64, site: ClusterId) -> R
     let (reply, round_trip_us) =
         steps::exchange(&Leading::of(controller), (term, site), call).await?;
     let check = reply.replications.iter().find_map(|view| view.failover.as_ref());
-    note_cluster_version(controller, site, check.map_or(0, |it| it.cluster_version));
+    note_cluster_version(controller, site, check.map(|it| it.cluster_version));
     follow_addresses(controller, site, &reply).await;
     follow_rotation(controller, site, &reply).await;
     Ok(round_trip_us)
@@ -126,7 +132,13 @@ async fn exchange(controller: &Arc<Controller>, term: u64, site: ClusterId) -> R
 
 /// The replications that this site owns and has announced to `site`, which therefore has a replica of them.
 fn announced(state: &State, site: ClusterId) -> BTreeSet<ReplicationId> {
-    shared(state, site).filter(|it| it.owns() && it.is_announced).map(|it| it.id.clone()).collect()
+    let mut ids = BTreeSet::new();
+    for replication in shared(state, site) {
+        if replication.owns() && replication.is_announced {
+            ids.insert(replication.id.clone());
+        }
+    }
+    ids
 }
 
 fn generations_of(view: &v1::SiteView) -> BTreeMap<ReplicationId, u64> {
@@ -141,7 +153,8 @@ fn note_generations(
     sent: &BTreeMap<ReplicationId, u64>,
     reply: &v1::SiteView,
 ) {
-    let (theirs, state) = (generations_of(reply), controller.state());
+    let theirs = generations_of(reply);
+    let state = controller.state();
     for own in shared(&state, site) {
         if sent.get(&own.id) == Some(&own.generation) {
             controller.part::<Outgoing>().note_peer_generation(own, theirs.get(&own.id).copied());
@@ -159,12 +172,15 @@ fn note_readiness(
 ) {
     let views = BTreeMap::from_iter(reply.replications.iter().map(|view| (&view.id, view)));
     let state = controller.state();
-    for own in shared(&state, site).filter(|own| announced.contains(&own.id)) {
-        let view = views.get(&own.id).copied();
-        let is_current = view.is_none_or(|view| view.generation == own.generation);
-        controller
-            .part::<Outgoing>()
-            .note_readiness(own, is_current.then(|| readiness::from_wire(&state, own, view)));
+    for own in shared(&state, site) {
+        if !announced.contains(&own.id) {
+            continue;
+        }
+        let reported = match views.get(&own.id).copied() {
+            Some(view) if view.generation != own.generation => None,
+            view => Some(readiness::from_wire(&state, own, view)),
+        };
+        controller.part::<Outgoing>().note_readiness(own, reported);
     }
 }
 
@@ -203,12 +219,10 @@ async fn follow_rotation(controller: &Controller, site: ClusterId, view: &v1::Si
 
 /// Stores the addresses that a site reports as its own, unless an operator has chosen other addresses for it.
 async fn follow_addresses(controller: &Controller, site: ClusterId, view: &v1::SiteView) {
-    let is_new = controller
-        .state()
-        .dr
-        .sites
-        .get(&site)
-        .is_some_and(|known| !known.has_fixed_addresses && known.addresses != view.addresses);
+    let is_new = match controller.state().dr.sites.get(&site) {
+        Some(known) => !known.has_fixed_addresses && known.addresses != view.addresses,
+        None => false,
+    };
     if is_new && check_site_addresses(&view.addresses).is_ok() {
         let edit = SiteEdit { addresses: Some((view.addresses.clone(), false)), ..<_>::default() };
         if let Err(error) = change(controller, DrChange::EditSite { site, edit }).await {

@@ -41,9 +41,17 @@ pub fn volume_source(test: &str) -> String {
 
 /// The original VMs whose MAC addresses are in use by the copies of a test.
 pub fn originals_blocked(state: &State, test: &Test) -> Vec<VmId> {
-    let copies = test.vms.iter().filter_map(|id| state.vms.get(id));
-    let with_macs = copies.filter(|vm| vm.spec.nics.iter().any(|nic| nic.mac.is_some()));
-    with_macs.filter_map(|vm| vm.profile.tags.get(ORIGINAL_TAG)?.parse().ok()).collect()
+    let mut originals = Vec::new();
+    for id in &test.vms {
+        if let Some(copy) = state.vms.get(id)
+            && copy.spec.nics.iter().any(|nic| nic.mac.is_some())
+            && let Some(tag) = copy.profile.tags.get(ORIGINAL_TAG)
+            && let Ok(original) = tag.parse()
+        {
+            originals.push(original);
+        }
+    }
+    originals
 }
 
 /// The test with the expiry that this leader applies. Its clock may be ahead of the one that dated the test, so it keeps
@@ -62,12 +70,20 @@ pub fn with_grace(test: &Test, led_since_ms: u64) -> Test {
 
 /// The reason why a test failover should be removed now; `None` if it should stay.
 pub fn why_over(state: &State, test: &Test, is_claimed: bool, now_ms: u64) -> Option<&'static str> {
-    let is_here = |vm: VmId| state.replication_of(vm).is_some_and(Replication::owns);
-    match test.expires_at {
-        0 if !is_claimed => Some("the test was interrupted"),
-        at if at != 0 && at <= now_ms => Some("the test has expired"),
-        _ => originals_blocked(state, test).into_iter().any(is_here).then_some(ORIGINAL_ARRIVES),
+    // A test has no expiry while it is being set up.
+    let has_expiry = test.expires_at != 0;
+    if !has_expiry && !is_claimed {
+        return Some("the test was interrupted");
     }
+    if has_expiry && test.expires_at <= now_ms {
+        return Some("the test has expired");
+    }
+    for original in originals_blocked(state, test) {
+        if state.replication_of(original).is_some_and(Replication::owns) {
+            return Some(ORIGINAL_ARRIVES);
+        }
+    }
+    None
 }
 
 /// Removes a test failover. A task that is still working on it fails with the reason `why`.
@@ -85,8 +101,13 @@ pub async fn remove(controller: &Arc<Controller>, name: &str) -> Result<(), Erro
     // state shows everything that the test created.
     let expired = Test { expires_at: controller.clock.now_ms(), keep_ms: None, ..test.clone() };
     dr::change(controller, DrChange::SetTest { name: name.into(), test: expired }).await?;
-    let deletions = Vec::from_iter(test.vms.iter().map(|id| delete_vm(controller, *id)));
-    join_all(deletions).await.into_iter().collect::<Result<(), Error>>()?;
+    let mut deletions = Vec::new();
+    for id in &test.vms {
+        deletions.push(delete_vm(controller, *id));
+    }
+    for deleted in join_all(deletions).await {
+        deleted?;
+    }
     let volumes = volumes_of(&controller.state(), name);
     for path in volumes {
         unless_in_use(name, files::delete_volume(controller, &path).await)?;
@@ -101,9 +122,14 @@ pub async fn remove(controller: &Arc<Controller>, name: &str) -> Result<(), Erro
 }
 
 fn volumes_of(state: &State, test: &str) -> Vec<String> {
-    let (source, volumes) = (volume_source(test), state.catalog.volumes.iter());
-    let own = volumes.filter(|(_, it)| it.source == source && it.state != VolumeState::Deleting);
-    own.map(|(path, _)| path.clone()).collect()
+    let source = volume_source(test);
+    let mut paths = Vec::new();
+    for (path, volume) in &state.catalog.volumes {
+        if volume.source == source && volume.state != VolumeState::Deleting {
+            paths.push(path.clone());
+        }
+    }
+    paths
 }
 
 /// Ignores the error if a disk or network could not be deleted because it is in use. An operator has given it to
@@ -122,14 +148,16 @@ fn unless_in_use(test: &str, deleted: Result<(), Error>) -> Result<(), Error> {
 /// The next command for removing a test VM: stop it, remove its checkpoints, or delete it. `None` once the VM is gone.
 fn next_removal(state: &State, id: VmId) -> Option<Change> {
     let vm = state.vms.get(&id)?;
-    let begin =
-        |kind| Change::BeginTask(TaskRequest { vm: id, kind, node: None, by: BY_TEST.into() });
-    Some(match vm.place {
-        Place::Runner(_) | Place::Revoked(_) => begin(TaskKind::Stop),
+    let kind = match vm.place {
+        Place::Runner(_) | Place::Revoked(_) => TaskKind::Stop,
         Place::Stopped | Place::Sealed { .. } => {
-            prepare_deletion(state, vm).unwrap_or_else(|| begin(TaskKind::Delete))
+            if let Some(preparation) = prepare_deletion(state, vm) {
+                return Some(preparation);
+            }
+            TaskKind::Delete
         }
-    })
+    };
+    Some(Change::BeginTask(TaskRequest { vm: id, kind, node: None, by: BY_TEST.into() }))
 }
 
 async fn delete_vm(controller: &Controller, id: VmId) -> Result<(), Error> {

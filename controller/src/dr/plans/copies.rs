@@ -107,16 +107,16 @@ impl Run<'_> {
             });
             self.set_members(resolved);
         }
-        let (state, mut draft) = (self.controller.state(), Draft::default());
+        let state = self.controller.state();
+        let mut draft = Draft::default();
         for (replication, (point, sources)) in replications.into_iter().zip(points) {
             let mut vms = Vec::new();
             for source in sources {
-                let (id, original) =
-                    (self.task.new_vm_id(source.vm.id.uuid().as_u128()), &source.vm);
+                let original = &source.vm;
+                let id = self.task.new_vm_id(original.id.uuid().as_u128());
                 if !state.vms.contains_key(&id) {
-                    state
-                        .check_new_vm(&isolation::bare_copy(&state, original, id, test))
-                        .map_err(refusal)?;
+                    let copy = isolation::bare_copy(&state, original, id, test);
+                    state.check_new_vm(&copy).map_err(refusal)?;
                 }
                 let record = v1::BackedUpVm::decode(source.stored.description.as_slice());
                 let record = record.map_err(|error| {
@@ -149,9 +149,10 @@ impl Run<'_> {
             self.progress.step(format!("creating network {}", network.name));
             create_test_network(controller, &cluster, network).await?;
         }
-        let (slots, mut jobs) = (Semaphore::new(COPY_JOBS_MAX), Vec::new());
+        let slots = Semaphore::new(COPY_JOBS_MAX);
+        let mut jobs = Vec::new();
         for (turn, group) in draft.groups.iter().enumerate() {
-            jobs.push(self.copy_group(name, (turn, group), &slots));
+            jobs.push(self.copy_group(name, turn, group, &slots));
         }
         let notes = try_join_all(jobs).await?;
         self.report.notes.extend(notes.into_iter().flatten());
@@ -168,10 +169,10 @@ impl Run<'_> {
         let keep_ms = keep_s * 1_000;
         let is_recorded = controller.state().version >= CLOCK_FREE_EXPIRY;
         let expires_at = controller.clock.now_ms() + keep_ms;
-        let test = Test { expires_at, keep_ms: is_recorded.then_some(keep_ms), ..test };
-        task.commit(passed, Change::Dr(DrChange::SetTest { name: name.into(), test }))
-            .await
-            .map(drop)
+        let keep_ms = if is_recorded { Some(keep_ms) } else { None };
+        let test = Test { expires_at, keep_ms, ..test };
+        task.commit(passed, Change::Dr(DrChange::SetTest { name: name.into(), test })).await?;
+        Ok(())
     }
 
     /// Records what the test is going to create. Also records the chosen points, so that the next leader uses the same
@@ -187,16 +188,17 @@ impl Run<'_> {
             keep_ms: None,
         };
         if self.task.recall::<()>(RECORDED_STEP).is_some() {
-            let is_intact = self.controller.state().dr.tests.get(name) == Some(&test);
-            return is_intact
-                .then_some(test)
-                .ok_or_else(|| Error::aborted(format!("{name} was ended or changed")));
+            if self.controller.state().dr.tests.get(name) != Some(&test) {
+                return Err(Error::aborted(format!("{name} was ended or changed")));
+            }
+            return Ok(test);
         }
         if !is_unused(&self.controller.state(), name, &test) {
             return Err(Error::aborted(format!("{name} is in use; try again")));
         }
         let change = Change::Dr(DrChange::SetTest { name: name.into(), test: test.clone() });
-        self.task.commit(Step::new(RECORDED_STEP, &()), change).await.map(|_| test)
+        self.task.commit(Step::new(RECORDED_STEP, &()), change).await?;
+        Ok(test)
     }
 
     /// Creates the volumes and the test VMs for one recovery point. Returns notes for the operator about addresses that
@@ -204,15 +206,20 @@ impl Run<'_> {
     async fn copy_group(
         &self,
         test: &str,
-        (turn, group): (usize, &Group),
+        turn: usize,
+        group: &Group,
         slots: &Semaphore,
     ) -> Result<Vec<String>, Error> {
         let _slot = slots.acquire().await;
         let (controller, replication) = (self.controller, &group.replication);
-        let (mut targets, mut written) = (BTreeMap::new(), Vec::new());
-        for vm in group.vms.iter().filter(|it| self.task.recall::<()>(&created_step(it)).is_none())
-        {
-            let (mut new, mut paths) = (NewVolumes::of_task(self.task), BTreeMap::new());
+        let mut targets = BTreeMap::new();
+        let mut written = Vec::new();
+        for vm in &group.vms {
+            if self.task.recall::<()>(&created_step(vm)).is_some() {
+                continue;
+            }
+            let mut new = NewVolumes::of_task(self.task);
+            let mut paths = BTreeMap::new();
             let (stored, original) = (&vm.source.stored, &vm.source.vm);
             for (index, file) in stored.files.iter().enumerate() {
                 let replica =
@@ -243,7 +250,8 @@ impl Run<'_> {
             copied.map_err(|error| about(&replication.name, &error))?;
             self.task.note(Step::new(step, &())).await?;
         }
-        let (_naming, mut notes) = (controller.part::<Runs>().naming.lock().await, Vec::new());
+        let _naming = controller.part::<Runs>().naming.lock().await;
+        let mut notes = Vec::new();
         for (vm, new, paths) in written {
             let (copy, changes) = self.complete(test, replication, vm, &paths)?;
             commit_provision(controller, copy, &new, None, Step::new(created_step(vm), &()))

@@ -170,8 +170,8 @@ pub fn check_schedule(plan: &v1::RecoveryPlan, now_ms: u64) -> Result<(), Error>
 /// Validates everything in a new plan except its schedule.
 pub fn check(state: &State, plan: &v1::RecoveryPlan) -> Result<(), Error> {
     let resolved = resolve(state, plan)?;
-    if let Some((.., status)) = resolved.missing.first() {
-        return Err(status.clone());
+    if let Some((.., error)) = resolved.missing.first() {
+        return Err(error.clone());
     }
     if let Some((vm, group)) = resolved.unlisted.first() {
         return invalid(format!(
@@ -337,8 +337,8 @@ mod tests {
     }
 
     fn assert_refused(state: &State, plan: &v1::RecoveryPlan, expected: &str) {
-        let status = check(state, plan).unwrap_err();
-        assert!(status.message().contains(expected), "{status}");
+        let error = check(state, plan).unwrap_err();
+        assert!(error.message().contains(expected), "{error}");
     }
 
     #[test]

@@ -49,9 +49,9 @@ impl Networks {
         let mut ports = Vec::new();
         for (mac, nic) in all_nics(original) {
             let known = known.iter().find(|it| it.mac.parse::<Mac>().ok() == Some(mac));
-            let key = match known.filter(|it| !it.network.is_empty()) {
-                Some(known) => known.network.clone(),
-                None => format!("{}/{}/{}", nic.bridge, nic.options.vlan, nic.options.tap),
+            let key = match known {
+                Some(known) if !known.network.is_empty() => known.network.clone(),
+                _ => format!("{}/{}/{}", nic.bridge, nic.options.vlan, nic.options.tap),
             };
             let name = format!("{test}-{}", self.0.len() + 1);
             let network =
@@ -72,22 +72,34 @@ impl TestNetwork {
     /// The smallest private subnet, from /24 to /16, in which the guests can keep their addresses. A point does not
     /// record the original subnet.
     pub fn subnet(&self) -> Option<String> {
-        let first = self.addresses.first().filter(|it| it.is_private())?.to_bits();
-        let differing = self.addresses.iter().fold(0_u32, |bits, it| bits | (it.to_bits() ^ first));
-        let prefix = differing.leading_zeros().min(24);
-        (prefix >= 16)
-            .then(|| format!("{}/{prefix}", Ipv4Addr::from(first & (u32::MAX << (32 - prefix)))))
+        let first = self.addresses.first()?;
+        if !first.is_private() {
+            return None;
+        }
+        let mut differing_bits = 0_u32;
+        for address in &self.addresses {
+            differing_bits |= address.to_bits() ^ first.to_bits();
+        }
+        let prefix = differing_bits.leading_zeros().min(24);
+        if prefix < 16 {
+            return None;
+        }
+        let mask = u32::MAX << (32 - prefix);
+        Some(format!("{}/{prefix}", Ipv4Addr::from(first.to_bits() & mask)))
     }
 }
 
 /// `NAME-test`, or else `NAME-test-2` and so on. The name is shortened if it has to be.
 pub fn free_name(original: &str, is_taken: impl Fn(&str) -> bool) -> String {
-    let candidate = |number: u32| {
+    for number in 1..u32::MAX {
         let suffix = if number == 1 { "-test".to_owned() } else { format!("-test-{number}") };
         let stem: String = original.chars().take(NAME_LEN_MAX - suffix.len()).collect();
-        format!("{stem}{suffix}")
-    };
-    (1..u32::MAX).map(candidate).find(|name| !is_taken(name)).unwrap_or_default()
+        let name = format!("{stem}{suffix}");
+        if !is_taken(&name) {
+            return name;
+        }
+    }
+    String::new()
 }
 
 /// Builds the test copy of a VM, without any NICs.
@@ -108,10 +120,12 @@ pub fn add_nics(
     original: &Vm,
     ports: &[Port],
 ) -> Result<Vec<String>, Error> {
-    let (name, mut notes) = (copy.spec.name.clone(), Vec::new());
+    let name = copy.spec.name.clone();
+    let mut notes = Vec::new();
     for ((index, (old_mac, mut nic)), port) in (0..).zip(all_nics(original)).zip(ports) {
         let network = state.network(&port.network).map_err(refusal)?;
-        (nic.bridge, nic.options.vlan) = (network.bridge.clone(), network.vlan);
+        nic.bridge.clone_from(&network.bridge);
+        nic.options.vlan = network.vlan;
         nic.options.tap.clear();
         nic.mac = Some(old_mac);
         let alone = copy.spec.clone().map(|it| VmSpec { nics: vec![nic.clone()], ..it });
@@ -123,25 +137,33 @@ pub fn add_nics(
             ));
         }
         let mac = nic.mac.unwrap_or_else(|| Mac::of(copy.id, index));
-        let is_free = |address: &Ipv4Addr| {
-            let others = state.vms.values().flat_map(|vm| &vm.profile.attachments);
-            network.overlay.as_ref().is_some_and(|it| it.is_for_vms(*address))
-                && others.chain(&copy.profile.attachments).all(|it| it.address != Some(*address))
-        };
-        let address = port.address.filter(is_free);
-        if let (Some(old), None) = (port.address, address) {
-            notes.push(format!(
-                "{name} gets a new address on network {}, because {old} is not available at this site",
-                port.network
-            ));
+        let mut address = None;
+        if let Some(old) = port.address {
+            let is_in_subnet = network.overlay.as_ref().is_some_and(|it| it.is_for_vms(old));
+            if is_in_subnet && is_address_free(state, copy, old) {
+                address = Some(old);
+            } else {
+                notes.push(format!(
+                    "{name} gets a new address on network {}, because {old} is not available at this site",
+                    port.network
+                ));
+            }
         }
         copy.profile.attachments.push(Attachment { mac, network: port.network.clone(), address });
         let rules = original.profile.firewall(old_mac).to_vec();
-        copy.profile.firewalls.extend((!rules.is_empty()).then_some((mac, rules)));
+        if !rules.is_empty() {
+            copy.profile.firewalls.push((mac, rules));
+        }
         copy.spec.nics.push(nic);
     }
     copy.profile.firewalls.sort_by_key(|(mac, _)| *mac);
     Ok(notes)
+}
+
+/// Whether neither a VM of this site nor another NIC of `copy` has the address.
+fn is_address_free(state: &State, copy: &Vm, address: Ipv4Addr) -> bool {
+    let others = state.vms.values().flat_map(|vm| &vm.profile.attachments);
+    others.chain(&copy.profile.attachments).all(|it| it.address != Some(address))
 }
 
 #[cfg(test)]

@@ -175,8 +175,8 @@ async fn attend(controller: Arc<Controller>, subject: Target, why: &'static str)
         }
         _ => Ok(()),
     };
-    if let Err(status) = result {
-        tracing::warn!(?subject, error = status.message(), "cannot remove a test or begin a drill");
+    if let Err(error) = result {
+        tracing::warn!(?subject, error = error.message(), "cannot remove a test or begin a drill");
         sleep(RETRY_DELAY).await;
     }
 }

@@ -106,7 +106,8 @@ impl Run<'_> {
     }
 
     async fn fail_one(&self, replication: &Replication, slots: &Semaphore) -> Moved {
-        let (_slot, point) = (slots.acquire().await, Some(self.choice_for(replication)));
+        let _slot = slots.acquire().await;
+        let point = Some(self.choice_for(replication));
         // `check` has already decided whether the VMs may fail over.
         let request =
             v1::FailoverRequest { point, no_start: true, force: true, ..Default::default() };
@@ -115,11 +116,14 @@ impl Run<'_> {
 
     /// Runs the plan as a switchover. If the run is cancelled, it waits until each switchover under way has been aborted
     /// or has completed, and reports where the VMs are.
-    pub(super) async fn switch_over(&mut self, cold: bool, dry_run: bool) -> Result<(), Error> {
-        if dry_run {
+    pub(super) async fn switch_over(
+        &mut self,
+        request: &v1::RunRecoveryPlanRequest,
+    ) -> Result<(), Error> {
+        if request.dry_run {
             return self.check().await.map(drop);
         }
-        let mut result = self.switch_tiers(cold).await;
+        let mut result = self.switch_tiers(request.cold).await;
         if result.is_ok() || self.canceller().is_none() {
             return result;
         }
@@ -127,7 +131,7 @@ impl Run<'_> {
         let unsettled = self.unsettled();
         if self.task.is_resumed && !unsettled.is_empty() {
             // This begins no switchover: for a cancelled task, `switchover_here` only waits for the owner.
-            let settled = self.switch_all(&unsettled, cold).await;
+            let settled = self.switch_all(&unsettled, request.cold).await;
             // Keep an earlier error which says that the outcome of a switchover is unknown.
             if !result.as_ref().is_err_and(|it| it.kind() == ErrorKind::Aborted) {
                 result = settled;
@@ -167,9 +171,15 @@ impl Run<'_> {
         replications: &[Replication],
         results: Vec<Moved>,
     ) -> Result<(), Error> {
-        let unknown = results
-            .iter()
-            .find_map(|it| it.as_ref().err().filter(|it| it.kind() == ErrorKind::Aborted).cloned());
+        let mut unknown = None;
+        for result in &results {
+            if let Err(error) = result
+                && error.kind() == ErrorKind::Aborted
+            {
+                unknown = Some(error.clone());
+                break;
+            }
+        }
         self.note_moves(replications, results);
         match self.canceller() {
             Some(who) => Err(unknown.unwrap_or_else(|| self.task.give_up(&who))),
@@ -188,17 +198,27 @@ impl Run<'_> {
             entries.any(|(member, entry)| member.replication == id && !entry.error.is_empty())
         };
         let state = self.controller.state();
-        let all = self.resolved.replications.values();
-        let current = all.filter_map(|it| state.dr.replications.get(&it.id));
-        current.filter(|it| it.role == Role::Replica && !has_result(&it.id)).cloned().collect()
+        let mut unsettled = Vec::new();
+        for planned in self.resolved.replications.values() {
+            if let Some(current) = state.dr.replications.get(&planned.id)
+                && current.role == Role::Replica
+                && !has_result(&current.id)
+            {
+                unsettled.push(current.clone());
+            }
+        }
+        unsettled
     }
 
     /// Adds its present site to the report of each VM that is not ready.
     fn note_sites(&mut self) {
         let controller = self.controller;
         let state = controller.state();
-        let entries = self.resolved.members.iter().zip(&mut self.report.vms);
-        for (member, entry) in entries.filter(|(_, entry)| entry.rto_ms == 0) {
+        for (member, entry) in self.resolved.members.iter().zip(&mut self.report.vms) {
+            let is_ready = entry.rto_ms != 0;
+            if is_ready {
+                continue;
+            }
             let Some(replication) = state.dr.replications.get(&member.replication) else {
                 continue;
             };
@@ -225,7 +245,8 @@ impl Run<'_> {
 
     /// Runs the checks that are possible before anything moves. Returns the replications that have to move.
     async fn check(&mut self) -> Result<Vec<Replication>, Error> {
-        let (mut away, mut failures) = (Vec::new(), Vec::new());
+        let mut away = Vec::new();
+        let mut failures = Vec::new();
         for replication in self.resolved.replications.values() {
             if replication.owns() && self.task.is_resumed {
                 continue;
@@ -234,8 +255,8 @@ impl Run<'_> {
                     "this site already owns {}, so this run does not measure its recovery",
                     replication.name
                 ));
-            } else if let Err(status) = self.check_movable(replication) {
-                failures.push((replication.id.clone(), status));
+            } else if let Err(error) = self.check_movable(replication) {
+                failures.push((replication.id.clone(), error));
             } else {
                 away.push(replication.clone());
             }
@@ -246,20 +267,20 @@ impl Run<'_> {
         for (replica, point) in replicas.iter().zip(self.points(&replicas).await) {
             let checked = match point {
                 Ok((point, vms)) => self.check_start(replica, &point, vms).await,
-                Err(status) => Err(status),
+                Err(error) => Err(error),
             };
-            if let Err(status) = checked {
+            if let Err(error) = checked {
                 away.retain(|it| it.id != replica.id);
-                failures.push((replica.id.clone(), status));
+                failures.push((replica.id.clone(), error));
             }
         }
         let is_hopeless =
             self.mode == Mode::Switchover || failures.len() == self.resolved.replications.len();
-        for (id, status) in &failures {
-            self.note_failure(id, status.message());
+        for (id, error) in &failures {
+            self.note_failure(id, error.message());
         }
         match failures.into_iter().next() {
-            Some((_, status)) if is_hopeless => Err(status),
+            Some((_, error)) if is_hopeless => Err(error),
             _ => Ok(away),
         }
     }
@@ -290,8 +311,10 @@ impl Run<'_> {
         mut vms: Vec<Recovered>,
     ) -> Result<(), Error> {
         let state = self.controller.state();
-        for new in vms.iter_mut().filter(|it| !state.vms.contains_key(&it.vm.id)) {
-            incoming::check_creatable(&state, &mut new.vm)?;
+        for new in &mut vms {
+            if !state.vms.contains_key(&new.vm.id) {
+                incoming::check_creatable(&state, &mut new.vm)?;
+            }
         }
         for recovered in vms {
             if self.mode == Mode::Failover {
@@ -304,9 +327,10 @@ impl Run<'_> {
     }
 
     fn note_failure(&mut self, replication: &str, why: &str) {
-        let entries = self.resolved.members.iter().zip(&mut self.report.vms);
-        for (_, entry) in entries.filter(|(it, _)| it.replication == replication) {
-            why.clone_into(&mut entry.error);
+        for (member, entry) in self.resolved.members.iter().zip(&mut self.report.vms) {
+            if member.replication == replication {
+                why.clone_into(&mut entry.error);
+            }
         }
     }
 
@@ -353,12 +377,21 @@ impl Run<'_> {
             });
         }
         let mut commits = Vec::new();
-        for replication in away.iter().filter(|it| it.role == Role::Replica) {
-            let plan = self.plan.as_ref().map(|plan| part_for(plan, replication).encode_to_vec());
-            let (id, plan) = (replication.id.clone(), plan.unwrap_or_default());
+        for replication in away {
+            if replication.role != Role::Replica {
+                continue;
+            }
+            let plan = match &self.plan {
+                Some(plan) => part_for(plan, replication).encode_to_vec(),
+                None => Vec::new(),
+            };
+            let id = replication.id.clone();
             commits.push(dr::change(self.controller, DrChange::SetArrivalPlan { id, plan }));
         }
-        join_all(commits).await.into_iter().try_for_each(|result| result.map(drop))
+        for committed in join_all(commits).await {
+            committed?;
+        }
+        Ok(())
     }
 
     /// Adds the result of each replication's failover or switchover to the report.
@@ -371,10 +404,12 @@ impl Run<'_> {
                     continue;
                 }
             };
-            let entries = self.resolved.members.iter().zip(&mut self.report.vms);
-            for (_, entry) in entries.filter(|(it, _)| it.replication == replication.id) {
-                if let Some(vm) = report.vms.iter().find(|it| it.vm == entry.vm) {
-                    (entry.rpo_ms, entry.downtime_ms) = (vm.rpo_ms, vm.downtime_ms);
+            for (member, entry) in self.resolved.members.iter().zip(&mut self.report.vms) {
+                if member.replication == replication.id
+                    && let Some(vm) = report.vms.iter().find(|it| it.vm == entry.vm)
+                {
+                    entry.rpo_ms = vm.rpo_ms;
+                    entry.downtime_ms = vm.downtime_ms;
                     entry.point.clone_from(&vm.point);
                 }
             }
@@ -406,10 +441,13 @@ impl Run<'_> {
 
 fn blocking_tests(state: &State, away: &[Replication]) -> Vec<String> {
     let moves = |vm: VmId| away.iter().any(|it| it.vms.contains_key(&vm));
-    let tests = state.dr.tests.iter();
-    let blocking =
-        tests.filter(|(_, it)| cleanup::originals_blocked(state, it).into_iter().any(moves));
-    blocking.map(|(name, _)| name.clone()).collect()
+    let mut blocking = Vec::new();
+    for (name, test) in &state.dr.tests {
+        if cleanup::originals_blocked(state, test).into_iter().any(moves) {
+            blocking.push(name.clone());
+        }
+    }
+    blocking
 }
 
 /// The part of a plan that is needed to set up one replication's VMs at this site. Each replication stores its own

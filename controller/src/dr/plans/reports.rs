@@ -30,10 +30,12 @@ pub(super) async fn open(task: &Task, report: &mut v1::RecoveryReport) -> Result
     let controller = &task.controller;
     let _beginning = controller.part::<Runs>().beginning.lock().await;
     if let Some(v1::RecoveryReport { number, begun_ms, .. }) = task.recall(STEP) {
-        (report.number, report.begun_ms) = (number, begun_ms);
+        report.number = number;
+        report.begun_ms = begun_ms;
         return Ok(());
     }
-    report.number = controller.state().dr.reports.iter().map(|it| it.number).max().unwrap_or(0) + 1;
+    let last_number = controller.state().dr.reports.iter().map(|it| it.number).max();
+    report.number = last_number.unwrap_or(0) + 1;
     task.commit(Step::new(STEP, &*report), Change::Dr(record(report))).await.map(drop)
 }
 
@@ -44,9 +46,12 @@ pub fn record(report: &v1::RecoveryReport) -> DrChange {
         let omitted = report.notes.split_off(NOTES_MAX).len();
         report.notes.push(format!("{omitted} more notes were not kept"));
     }
-    let errors = report.vms.iter_mut().map(|vm| &mut vm.error).chain([&mut report.error]);
-    for text in errors.chain(&mut report.notes).filter(|it| it.len() > TEXT_CHARS_MAX) {
-        *text = shorten(text, TEXT_CHARS_MAX);
+    limit_length(&mut report.error);
+    for vm in &mut report.vms {
+        limit_length(&mut vm.error);
+    }
+    for note in &mut report.notes {
+        limit_length(note);
     }
     DrChange::Report {
         number: report.number,
@@ -58,24 +63,31 @@ pub fn record(report: &v1::RecoveryReport) -> DrChange {
     }
 }
 
+fn limit_length(text: &mut String) {
+    if text.len() > TEXT_CHARS_MAX {
+        *text = shorten(text, TEXT_CHARS_MAX);
+    }
+}
+
 /// Cleans up after each plan that is not running: closes its open reports, and removes the network and address settings
 /// that it stored in replications. Returns whether all of that succeeded.
 pub async fn tidy(controller: &Controller) -> bool {
     let _beginning = controller.part::<Runs>().beginning.lock().await;
     // Check which plans have a running task before reading the state that is passed to `remains`. A plan's run closes
     // its report before its task ends. So if the task has ended and the report is still open, the run was interrupted.
-    let plans = Vec::from_iter(
-        controller.state().dr.reports.iter().filter(|it| !it.has_ended).map(|it| it.plan.clone()),
-    );
-    let arriving =
-        Vec::from_iter(controller.state().dr.replications.values().filter_map(arrival_plan));
-    let idle =
-        Vec::from_iter(plans.into_iter().chain(arriving).filter(|it| !is_running(controller, it)));
+    let mut idle = Vec::new();
+    for report in &controller.state().dr.reports {
+        if !report.has_ended {
+            idle.push(report.plan.clone());
+        }
+    }
+    idle.extend(controller.state().dr.replications.values().filter_map(arrival_plan));
+    idle.retain(|plan| !is_running(controller, plan));
     let changes = remains(&controller.state(), &idle, controller.clock.now_ms());
     let mut is_tidy = true;
     for change in changes {
-        if let Err(status) = dr::change(controller, change).await {
-            tracing::warn!(error = status.message(), "cannot clean up after a recovery plan");
+        if let Err(error) = dr::change(controller, change).await {
+            tracing::warn!(error = error.message(), "cannot clean up after a recovery plan");
             is_tidy = false;
         }
     }
@@ -84,22 +96,30 @@ pub async fn tidy(controller: &Controller) -> bool {
 
 /// The name of the plan whose networks and addresses apply when the replication's VMs next arrive at this site.
 pub fn arrival_plan(replication: &Replication) -> Option<String> {
-    let encoded = Some(replication.arrival_plan.as_slice()).filter(|it| !it.is_empty())?;
-    Some(v1::RecoveryPlan::decode(encoded).unwrap_or_default().name)
+    if replication.arrival_plan.is_empty() {
+        return None;
+    }
+    Some(v1::RecoveryPlan::decode(replication.arrival_plan.as_slice()).unwrap_or_default().name)
 }
 
 fn remains(state: &State, idle: &[String], now_ms: u64) -> Vec<DrChange> {
-    let is_idle = |plan: &str| idle.iter().any(|it| it == plan);
-    let open = state.dr.reports.iter().filter(|it| !it.has_ended && is_idle(&it.plan));
-    let mut changes = Vec::from_iter(open.map(|stored| {
+    let mut changes = Vec::new();
+    for stored in &state.dr.reports {
+        if stored.has_ended || !idle.contains(&stored.plan) {
+            continue;
+        }
         let error = "the run was interrupted, because its client went away or the leader changed; run the plan again";
-        record(&v1::RecoveryReport { ended_ms: now_ms, error: error.into(), ..view(stored) })
-    }));
+        let ended = v1::RecoveryReport { ended_ms: now_ms, error: error.into(), ..view(stored) };
+        changes.push(record(&ended));
+    }
     for replication in state.dr.replications.values() {
         // Keep the arrival plan of VMs that are already moving to this site. Their move continues after the recovery
         // plan's run has ended, and they still need its networks and addresses.
         let is_unused = !replication.owns() && replication.prepared.is_none();
-        if is_unused && arrival_plan(replication).is_some_and(|plan| is_idle(&plan)) {
+        if is_unused
+            && let Some(plan) = arrival_plan(replication)
+            && idle.contains(&plan)
+        {
             changes.push(DrChange::SetArrivalPlan { id: replication.id.clone(), plan: Vec::new() });
         }
     }

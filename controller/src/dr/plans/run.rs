@@ -281,10 +281,10 @@ impl<'a> Run<'a> {
             tier: resolved.tiers[member.tier].name.clone(),
             ..Default::default()
         });
-        let missing = resolved.missing.iter().map(|(vm, tier, status)| v1::RecoveredVm {
+        let missing = resolved.missing.iter().map(|(vm, tier, error)| v1::RecoveredVm {
             vm: vm.clone(),
             tier: resolved.tiers[*tier].name.clone(),
-            error: status.message().to_owned(),
+            error: error.message().to_owned(),
             ..Default::default()
         });
         self.report.vms = entries.chain(missing).collect();
@@ -297,13 +297,13 @@ impl<'a> Run<'a> {
     }
 
     async fn execute(&mut self, request: &v1::RunRecoveryPlanRequest) -> Result<(), Error> {
-        if let (None, Some((.., status))) =
+        if let (None, Some((.., error))) =
             (self.resolved.members.first(), self.resolved.missing.first())
         {
-            return Err(status.clone());
+            return Err(error.clone());
         }
         match self.mode {
-            Mode::Switchover => self.switch_over(request.cold, request.dry_run).await,
+            Mode::Switchover => self.switch_over(request).await,
             Mode::Failover => self.fail_over(request.dry_run).await,
             Mode::Test | Mode::Drill => self.test(request.keep_s, request.dry_run).await,
         }
@@ -427,10 +427,10 @@ impl<'a> Run<'a> {
             match result {
                 Ok(_) if entry.rto_ms != 0 => {}
                 Ok(rto_ms) => entry.rto_ms = rto_ms,
-                Err(status) => {
-                    entry.error = status.message().to_owned();
+                Err(error) => {
+                    entry.error = error.message().to_owned();
                     let subject = format!("VM {}{place}", entry.started_as);
-                    outcome = outcome.and(Err(about(&subject, &status)));
+                    outcome = outcome.and(Err(about(&subject, &error)));
                 }
             }
         }

@@ -95,7 +95,8 @@ async fn fail_over(
         controller,
         &replication,
         &request,
-        (&requester.by, Some(task)),
+        &requester.by,
+        Some(task),
         &task.progress,
     );
     failover.await.map(reported)

@@ -105,7 +105,7 @@ fn describe_site(controller: &Arc<Controller>, state: &State, site: &Site) -> v1
         addresses: site.addresses.clone(),
         reachable: contact.reachable,
         problem: contact.problem,
-        heard_ms: contact.last_seen_ms,
+        heard_ms: contact.last_seen_ms.unwrap_or(0),
         round_trip_us: contact.round_trip_us,
         quota_bytes: site.quota_bytes,
         used_bytes: state.site_used_bytes(site.id),
