@@ -33,7 +33,8 @@ impl Activity {
     /// Registers the job that supplies the disk blocks of an instant restore, and returns the handle for its progress
     /// reports.
     pub fn begin_feed(&self, vm: VmId) -> Arc<Progress> {
-        let (mut entries, progress) = (self.entries.lock(), Arc::<Progress>::default());
+        let mut entries = self.entries.lock();
+        let progress = Arc::<Progress>::default();
         entries.feeds.retain(|_, feed| feed.strong_count() > 0);
         entries.feeds.insert(vm, Arc::downgrade(&progress));
         progress
@@ -54,8 +55,15 @@ impl Activity {
     /// The IDs of a repository's backups that are being read, and so must not be deleted.
     pub fn pinned(&self, repository: &str) -> Vec<String> {
         let entries = self.entries.lock();
-        let pins = entries.pins.iter().filter_map(Weak::upgrade);
-        pins.filter(|pin| pin.repository == repository).map(|pin| pin.backup.clone()).collect()
+        let mut backups = Vec::new();
+        for pin in &entries.pins {
+            if let Some(pin) = pin.upgrade()
+                && pin.repository == repository
+            {
+                backups.push(pin.backup.clone());
+            }
+        }
+        backups
     }
 
     /// Returns the mutex that serialises prunes and deletions in this repository. Other work that takes turns passes a

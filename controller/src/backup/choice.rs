@@ -31,13 +31,19 @@ pub fn matches(state: &State, vm: &str, backup: &v1::Backup) -> Option<Match> {
     let id = backup.vm_id.parse::<VmId>().ok();
     let holder = state.find_vm(vm).map(|it| it.id);
     if backup.vm_id == vm || (id.is_some() && id == holder) {
-        Some(Match::Current)
-    } else if id.is_some_and(|id| state.vms.contains_key(&id)) {
-        (backup.vm == vm && holder.is_none()).then_some(Match::Renamed)
-    } else {
-        let last_name = id.and_then(|id| state.last_name(id));
-        (backup.vm == vm || last_name == Some(vm)).then_some(Match::Deleted)
+        return Some(Match::Current);
     }
+    if id.is_some_and(|id| state.vms.contains_key(&id)) {
+        if backup.vm == vm && holder.is_none() {
+            return Some(Match::Renamed);
+        }
+        return None;
+    }
+    let last_name = id.and_then(|id| state.last_name(id));
+    if backup.vm == vm || last_name == Some(vm) {
+        return Some(Match::Deleted);
+    }
+    None
 }
 
 /// Selects the backups that a name refers to, from a listing that has each VM's oldest backup first.
@@ -74,8 +80,17 @@ pub fn order(backup: &v1::Backup) -> u64 {
     backup.order.max(backup.at_ms)
 }
 
-/// Resolves a VM name to a VM ID, considering only backups taken up to `at_ms` (0 for any time). Also returns a note if
-/// several VMs have had the name. An ID, or the empty string for all VMs, is returned unchanged.
+/// A backup whose VM a name may refer to. The greatest candidate is chosen, so the order of the fields matters.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Candidate {
+    matched: Match,
+    /// Only their dates compare the backups of different VMs. `None` for a date in the future, which is wrong.
+    at_ms: Option<u64>,
+    vm_id: String,
+}
+
+/// Resolves a VM name to a VM ID, considering only backups taken up to `at_ms`. As in a request, 0 is any time. Also
+/// returns a note if several VMs have had the name. An ID, or the empty string for all VMs, is returned unchanged.
 pub async fn resolve(
     controller: &Controller,
     access: &Access,
@@ -85,33 +100,39 @@ pub async fn resolve(
     if vm.is_empty() {
         return Ok(Default::default());
     }
-    if let Some(id) = vm.parse::<VmId>().ok().map(|id| id.to_string()).filter(|id| id == vm) {
-        return Ok((id, None));
+    if let Ok(id) = vm.parse::<VmId>()
+        && id.to_string() == vm
+    {
+        return Ok((vm.to_owned(), None));
     }
-    let (mut found, mut has_unreadable) = (Vec::new(), false);
+    let mut found = Vec::new();
+    let mut has_unreadable = false;
     let note = |backup: v1::Backup| {
         has_unreadable |= !backup.problem.is_empty();
         let is_in_time = at_ms == 0 || backup.at_ms <= at_ms;
-        let matched = matches(&controller.state(), vm, &backup).filter(|_| is_in_time);
-        // Only their dates compare the backups of different VMs, and one in the future is wrong.
-        let at_ms = Some(backup.at_ms).filter(|at_ms| !is_in_future(*at_ms));
-        found.extend(matched.map(|it| (it, at_ms, backup.vm_id)));
+        if is_in_time && let Some(matched) = matches(&controller.state(), vm, &backup) {
+            let at_ms = if is_in_future(backup.at_ms) { None } else { Some(backup.at_ms) };
+            found.push(Candidate { matched, at_ms, vm_id: backup.vm_id });
+        }
     };
     repository::list(controller, access, note).await?;
-    let Some((best, _, id)) = found.iter().max().cloned() else {
+    let Some(best) = found.iter().max() else {
         // No readable backup matches, but an unreadable one may belong to the VM that now has this name. Return that
         // VM's ID instead of an error, so that a verification can report the unreadable backup.
-        if let Some(holder) = controller.state().find_vm(vm).filter(|_| has_unreadable) {
+        if has_unreadable && let Some(holder) = controller.state().find_vm(vm) {
             return Ok((holder.id.to_string(), None));
         }
         let when = if at_ms == 0 { "" } else { " from that time or earlier" };
         return Err(lacks(access, &format!("of VM {}{when}", excerpt(vm))));
     };
+    let id = best.vm_id.clone();
     let has_namesake =
-        controller.state().find_vm(vm).is_some() || found.iter().any(|(.., other)| *other != id);
-    let note = (best != Match::Current && has_namesake)
-        .then(|| format!("several VMs have had the name {vm}; this is the one with the ID {id}"));
-    Ok((id, note))
+        controller.state().find_vm(vm).is_some() || found.iter().any(|other| other.vm_id != id);
+    if best.matched != Match::Current && has_namesake {
+        let note = format!("several VMs have had the name {vm}; this is the one with the ID {id}");
+        return Ok((id, Some(note)));
+    }
+    Ok((id, None))
 }
 
 /// For a request that gives both a backup ID and a VM, checks that the backup belongs to that VM.

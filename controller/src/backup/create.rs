@@ -104,12 +104,12 @@ pub async fn run(task: &Task, plan: &Plan) -> Result<v1::BackupProgress, Error> 
                 BackupChange::NoteBackup { vm, repository, backup }
             }
             Ok(None) => continue,
-            Err(status) => {
-                BackupChange::NoteFailure { vm, repository, error: status.message().into() }
+            Err(error) => {
+                BackupChange::NoteFailure { vm, repository, error: error.message().into() }
             }
         };
-        if let Err(status) = change(controller, outcome_change).await {
-            tracing::warn!(vm_id = %vm, error = status.message(), "cannot record a backup's result");
+        if let Err(error) = change(controller, outcome_change).await {
+            tracing::warn!(vm_id = %vm, error = error.message(), "cannot record a backup's result");
         }
     }
     result
@@ -147,19 +147,19 @@ async fn with_retries(
                     Ok(taken) => damage::check_taken(task, &plan.access, &write, &taken)
                         .await
                         .map(|()| taken),
-                    Err(status) => Err(status),
+                    Err(error) => Err(error),
                 };
                 if checked.is_err() {
                     damage::note_failed_write(controller, &plan.access, &write).await;
                 }
                 checked
             }
-            Err(status) => Err(status),
+            Err(error) => Err(error),
         };
         match result {
-            Err(status) if status.kind() == ErrorKind::Aborted && retries < RETRIES_MAX => {
-                tracing::warn!(error = status.message(), "a backup was interrupted; retrying");
-                task.progress.step(format!("retrying after: {}", status.message()));
+            Err(error) if error.kind() == ErrorKind::Aborted && retries < RETRIES_MAX => {
+                tracing::warn!(error = error.message(), "a backup was interrupted; retrying");
+                task.progress.step(format!("retrying after: {}", error.message()));
                 (delay, retries) = (RETRY.after(retries), retries + 1);
             }
             result => return result,

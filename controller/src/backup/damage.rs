@@ -86,8 +86,8 @@ pub async fn record_findings(controller: Arc<Controller>) {
         };
         match recorded {
             Ok(()) => unrecorded.0.send_modify(|all| all.retain(|it| !batch.contains(it))),
-            Err(status) => {
-                tracing::warn!(error = status.message(), "cannot record a damaged backup");
+            Err(error) => {
+                tracing::warn!(error = error.message(), "cannot record a damaged backup");
                 sleep(INTERVAL).await;
             }
         }
@@ -297,10 +297,10 @@ async fn record_doubts(controller: &Controller) -> bool {
     for name in names {
         let Some(id) = unrecorded_doubt(controller, &name) else { continue };
         let _turn = take_turn(controller, &id).await;
-        if let Err(status) = record_doubt_in_turn(controller, &name).await {
+        if let Err(error) = record_doubt_in_turn(controller, &name).await {
             tracing::warn!(
                 repository = name,
-                error = status.message(),
+                error = error.message(),
                 "cannot request a verification"
             );
             is_recorded = false;
@@ -323,7 +323,7 @@ fn unrecorded_doubt(controller: &Controller, name: &str) -> Option<String> {
     if state.version < READ_DAMAGE || known.needs_verification {
         return None;
     }
-    needs_verification(controller, known).then(|| known.id.clone())
+    if needs_verification(controller, known) { Some(known.id.clone()) } else { None }
 }
 
 /// Verifies new backups or copies that may have inherited damage, which a verification of the repository may have missed.
@@ -368,14 +368,17 @@ pub struct Known {
 impl Known {
     pub fn of(controller: &Controller, access: &Access) -> Self {
         let doubts = with_doubts(controller, &access.repository, |it| it.clone());
-        let (state, name) = (controller.state(), access.name.as_str());
-        let repository = state.backups.repositories.get(name);
-        let last = state.vms.values().filter_map(|vm| vm.profile.last_backups.get(name));
-        Self {
-            damaged: repository.map(|it| it.damaged.clone()).unwrap_or_default(),
-            last_backups: last.map(|it| it.id.clone()).collect(),
-            doubts,
+        let mut known = Self { doubts, ..Self::default() };
+        let state = controller.state();
+        if let Some(repository) = state.backups.repositories.get(&access.name) {
+            known.damaged.clone_from(&repository.damaged);
         }
+        for vm in state.vms.values() {
+            if let Some(last) = vm.profile.last_backups.get(&access.name) {
+                known.last_backups.insert(last.id.clone());
+            }
+        }
+        known
     }
 
     /// The failure of a verification that was refused a VM's last good backup. Other refused manifests do not fail it,
@@ -389,9 +392,13 @@ impl Known {
 
     /// The backups that count as damaged after a verification. A refusal neither proves nor disproves damage.
     fn damaged_after(&self, result: &v1::BackupProgress) -> BTreeSet<String> {
-        let unusable = result.damaged.iter();
-        let damaged = unusable.filter(|it| !it.is_refused || self.damaged.contains(&it.id));
-        damaged.map(|it| it.id.clone()).collect()
+        let mut damaged = BTreeSet::new();
+        for unusable in &result.damaged {
+            if !unusable.is_refused || self.damaged.contains(&unusable.id) {
+                damaged.insert(unusable.id.clone());
+            }
+        }
+        damaged
     }
 
     /// Whether the record has damage that a read has found since `before`, and is not among what a verification has `found`.
@@ -437,7 +444,8 @@ pub async fn record_verification(
         }
     }
     let refused = result.damaged.iter().filter(|it| it.is_refused).count() as u64;
-    let (repository, count) = (name.clone(), result.backup_count.saturating_sub(refused));
+    let repository = name.clone();
+    let count = result.backup_count.saturating_sub(refused);
     let verified = BackupChange::NoteVerified { repository, count, damaged, is_complete };
     change(controller, verified).await?;
     if is_complete {
@@ -454,7 +462,8 @@ fn disproved(state: &State, name: &str, result: &v1::BackupProgress) -> Option<B
         return None;
     }
     let known = state.backups.repositories.get(name)?;
-    let (mut backups, mut vms) = (BTreeSet::new(), BTreeSet::new());
+    let mut backups = BTreeSet::new();
+    let mut vms = BTreeSet::new();
     for backup in &result.backups {
         if !known.damaged.contains(&backup.id) || result.damaged.iter().any(|it| it.id == backup.id)
         {

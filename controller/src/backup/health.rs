@@ -164,11 +164,17 @@ pub fn of_vm(controller: &Controller, state: &State, vm: &Vm) -> readiness::Stat
     {
         return readiness::Status::NotReady(why);
     }
-    let passed = vm.profile.restore_test.as_ref().filter(|it| it.error.is_none());
-    let at = passed.and_then(|it| jiff::Timestamp::from_second((it.at / 1000).cast_signed()).ok());
-    let tested =
-        || at.map(|at| at.strftime("a restore test passed on %F").to_string()).unwrap_or_default();
-    restorable.map_or_else(Into::into, |()| readiness::Status::Ready(tested()))
+    if let Err(why) = restorable {
+        return why.into();
+    }
+    let mut detail = String::new();
+    if let Some(test) = &vm.profile.restore_test
+        && test.error.is_none()
+        && let Ok(at) = jiff::Timestamp::from_second((test.at / 1000).cast_signed())
+    {
+        detail = at.strftime("a restore test passed on %F").to_string();
+    }
+    readiness::Status::Ready(detail)
 }
 
 impl Probes {
@@ -186,7 +192,10 @@ impl Probes {
 
     /// Marks the repository as reachable without a probe, because another job has just opened it.
     pub fn note_reachable(&self, repository: &Repository) {
-        self.edit(repository, |it| (it.probed_at, it.error) = (Some(Instant::now()), None));
+        self.edit(repository, |findings| {
+            findings.probed_at = Some(Instant::now());
+            findings.error = None;
+        });
     }
 
     /// Discards the results, because another leader may find worse before this controller leads again.
@@ -196,31 +205,32 @@ impl Probes {
         }
     }
 
-    fn note_probe(&self, repository: &Repository, missing: Result<BTreeSet<String>, String>) {
-        self.edit(repository, |it| {
-            (it.probed_at, it.error) = (Some(Instant::now()), None);
+    fn note_probe(&self, repository: &Repository, missing: Result<BTreeSet<String>, Error>) {
+        self.edit(repository, |findings| {
+            findings.probed_at = Some(Instant::now());
+            findings.error = None;
             match missing {
-                Ok(missing) => it.missing = missing,
-                Err(error) => it.error = Some(error),
+                Ok(missing) => findings.missing = missing,
+                Err(error) => findings.error = Some(error.message().to_owned()),
             }
         });
     }
 
     fn health(&self, repository: &Repository) -> Health {
         let all = self.0.lock();
-        let is_recent =
-            |it: &&Findings| it.probed_at.is_some_and(|at| at.elapsed() < RESULT_AGE_MAX);
-        match all.get(&repository.id).filter(is_recent) {
-            None => Health::Unknown,
-            Some(Findings { error: Some(error), .. }) => Health::Unreachable(error.clone()),
-            Some(_) => match (&repository.verification_error, repository.damaged.len()) {
-                (Some(error), _) => Health::VerificationFailed(error.clone()),
-                (None, 0) => Health::Ok,
-                (None, _) if repository.damaged.contains(ANY_BACKUP) => {
-                    Health::VerificationFailed("it could not finish".into())
-                }
-                (None, count) => Health::Damaged(count),
-            },
+        let Some(findings) = all.get(&repository.id) else { return Health::Unknown };
+        if findings.probed_at.is_none_or(|at| at.elapsed() >= RESULT_AGE_MAX) {
+            Health::Unknown
+        } else if let Some(error) = &findings.error {
+            Health::Unreachable(error.clone())
+        } else if let Some(error) = &repository.verification_error {
+            Health::VerificationFailed(error.clone())
+        } else if repository.damaged.is_empty() {
+            Health::Ok
+        } else if repository.damaged.contains(ANY_BACKUP) {
+            Health::VerificationFailed("it could not finish".into())
+        } else {
+            Health::Damaged(repository.damaged.len())
         }
     }
 
@@ -245,19 +255,12 @@ impl Probes {
                 }
             }
             if found != known.misdated {
+                let misdated = found.difference(&known.misdated).take(DATES_BATCH_MAX);
+                let cleared = known.misdated.difference(&found).take(DATES_BATCH_MAX);
                 changes.push(BackupChange::NoteDates {
                     repository: name.clone(),
-                    misdated: found
-                        .difference(&known.misdated)
-                        .take(DATES_BATCH_MAX)
-                        .cloned()
-                        .collect(),
-                    cleared: known
-                        .misdated
-                        .difference(&found)
-                        .take(DATES_BATCH_MAX)
-                        .cloned()
-                        .collect(),
+                    misdated: misdated.cloned().collect(),
+                    cleared: cleared.cloned().collect(),
                 });
             }
         }
@@ -275,7 +278,9 @@ impl Probes {
     }
 
     fn restorable(&self, state: &State, vm: &Vm) -> Result<(), Unrestorable> {
-        if let Some(replication) = state.replication_of(vm.id).filter(|_| !state.is_owned(vm.id)) {
+        if let Some(replication) = state.replication_of(vm.id)
+            && !state.is_owned(vm.id)
+        {
             return Err(Unrestorable::Elsewhere { site: state.site_name(replication.peer) });
         }
         let all = state.backups.policies.iter();
@@ -288,27 +293,36 @@ impl Probes {
         let newest =
             vm.profile.last_backups.iter().max_by_key(|(name, it)| (it.order(), is_sound(name)));
         let newest = newest.map(|(repository, _)| repository);
-        let is_relied_on = |name: &String, repository: &Repository| {
-            newest == Some(name)
-                || repository.newest_damaged.contains(&vm.id)
-                || policies
-                    .iter()
-                    .any(|(_, policy)| policy.settings.repositories().any(|it| it == name))
-        };
-        let mut unknown = Ok(());
+        let mut not_probed = None;
         for (name, repository) in &state.backups.repositories {
-            if is_relied_on(name, repository) {
-                match self.check_repository(name, repository, vm, restorer(state, vm)) {
-                    result @ Err(Unrestorable::NotProbed { .. }) => unknown = result,
-                    result => result?,
-                }
+            let is_relied_on = newest == Some(name)
+                || repository.newest_damaged.contains(&vm.id)
+                || policies.iter().any(|(_, policy)| writes_to(policy, name));
+            if !is_relied_on {
+                continue;
+            }
+            match self.check_repository(name, repository, vm, restorer(state, vm)) {
+                Ok(()) => {}
+                // A problem that is certain is reported first.
+                Err(why @ Unrestorable::NotProbed { .. }) => not_probed = Some(why),
+                Err(why) => return Err(why),
             }
         }
-        match (newest, policies.iter().find(|(_, policy)| has_left_out(policy, vm))) {
-            (None, _) if policies.is_empty() => Err(Unrestorable::NotConfigured),
-            (None, _) => Err(Unrestorable::NoBackup),
-            (_, Some((policy, _))) => Err(Unrestorable::Overdue { policy: (*policy).clone() }),
-            (_, None) => check_copies_and_test(&policies, vm).and(unknown),
+        if newest.is_none() && policies.is_empty() {
+            return Err(Unrestorable::NotConfigured);
+        }
+        if newest.is_none() {
+            return Err(Unrestorable::NoBackup);
+        }
+        for (name, policy) in &policies {
+            if has_left_out(policy, vm) {
+                return Err(Unrestorable::Overdue { policy: (*name).clone() });
+            }
+        }
+        check_copies_and_test(&policies, vm)?;
+        match not_probed {
+            Some(why) => Err(why),
+            None => Ok(()),
         }
     }
 
@@ -345,8 +359,13 @@ impl Probes {
     }
 }
 
+fn writes_to(policy: &Policy, repository: &String) -> bool {
+    policy.settings.repositories().any(|it| it == repository)
+}
+
 fn check_copies_and_test(policies: &[(&String, &Policy)], vm: &Vm) -> Result<(), Unrestorable> {
-    let (last, test) = (&vm.profile.last_backups, vm.profile.restore_test.as_ref());
+    let last = &vm.profile.last_backups;
+    let test = vm.profile.restore_test.as_ref();
     let order_in = |repository: &String| last.get(repository).map_or(0, LastBackup::order);
     for (name, policy @ Policy { settings, backups: runs, .. }) in policies {
         if let Some(copy) = &settings.copy {
@@ -366,10 +385,13 @@ fn check_copies_and_test(policies: &[(&String, &Policy)], vm: &Vm) -> Result<(),
     }
     // Unless a policy repeats the test, a failure counts only until the next backup.
     let is_repeated = policies.iter().any(|(_, it)| !it.settings.test_schedule.is_empty());
-    let test =
-        test.filter(|test| is_repeated || last.values().all(|it| it.order() <= test.backup_at));
-    test.and_then(|it| it.error.clone())
-        .map_or(Ok(()), |error| Err(Unrestorable::TestFailed { error }))
+    if let Some(test) = test
+        && let Some(error) = &test.error
+        && (is_repeated || last.values().all(|it| it.order() <= test.backup_at))
+    {
+        return Err(Unrestorable::TestFailed { error: error.clone() });
+    }
+    Ok(())
 }
 
 /// Whether a scheduled backup was missed, or is long past its time.
@@ -411,8 +433,8 @@ pub async fn probe_regularly(controller: Arc<Controller>) {
 async fn record_dates(controller: &Controller) {
     let changes = controller.part::<Activity>().probes.date_changes(&controller.state());
     for change in changes {
-        if let Err(status) = super::change(controller, change).await {
-            tracing::warn!(error = status.message(), "cannot record the misdated backups");
+        if let Err(error) = super::change(controller, change).await {
+            tracing::warn!(error = error.message(), "cannot record the misdated backups");
         }
     }
 }
@@ -421,26 +443,24 @@ async fn record_dates(controller: &Controller) {
 pub async fn probe_now(controller: &Controller, limit: Duration) -> BTreeSet<String> {
     let begun = Instant::now();
     let _found_below = timeout(limit, probe_all(controller)).await;
-    let (state, findings) = (controller.state(), controller.part::<Activity>().probes.0.lock());
-    let has_answered = |id| findings.get(id).is_some_and(|it| it.probed_at >= Some(begun));
-    let all = state.backups.repositories.iter();
-    all.filter(|(_, it)| !has_answered(&it.id)).map(|(name, _)| name.clone()).collect()
+    let state = controller.state();
+    let findings = controller.part::<Activity>().probes.0.lock();
+    let mut silent = BTreeSet::new();
+    for (name, repository) in &state.backups.repositories {
+        if findings.get(&repository.id).is_none_or(|it| it.probed_at < Some(begun)) {
+            silent.insert(name.clone());
+        }
+    }
+    silent
 }
 
 async fn probe_all(controller: &Controller) {
     let all = controller.state().backups.repositories.clone();
-    controller
-        .part::<Activity>()
-        .probes
-        .0
-        .lock()
-        .retain(|id, _| all.values().any(|it| it.id == *id));
+    let probes = &controller.part::<Activity>().probes;
+    probes.0.lock().retain(|id, _| all.values().any(|it| it.id == *id));
     let probe_one = |(name, repository)| async move {
         let access = Access { name, repository };
-        let turn = controller
-            .part::<Activity>()
-            .probes
-            .edit(&access.repository, |it| Arc::clone(&it.turn));
+        let turn = probes.edit(&access.repository, |it| Arc::clone(&it.turn));
         let _turn = turn.lock().await;
         probe_on_owners(controller, &access).await;
         probe(controller, &access).await;
@@ -459,10 +479,15 @@ fn restorer<'a>(state: &'a State, vm: &Vm) -> Option<&'a Node> {
 async fn probe_on_owners(controller: &Controller, access: &Access) {
     let nodes = {
         let state = controller.state();
-        let vms =
-            state.vms.values().filter(|vm| vm.profile.last_backups.contains_key(&access.name));
-        let nodes = vms.filter_map(|vm| restorer(&state, vm)).map(|node| (node.id, node));
-        Vec::from_iter(BTreeMap::from_iter(nodes).into_values().cloned())
+        let mut by_id = BTreeMap::new();
+        for vm in state.vms.values() {
+            if vm.profile.last_backups.contains_key(&access.name)
+                && let Some(node) = restorer(&state, vm)
+            {
+                by_id.insert(node.id, node);
+            }
+        }
+        Vec::from_iter(by_id.into_values().cloned())
     };
     let failure = |node: Node| async move {
         let job = Job::Open(v1::OpenJob {
@@ -471,8 +496,10 @@ async fn probe_on_owners(controller: &Controller, access: &Access) {
             check_writes: false,
         });
         let opened = async { missing_for(Mover::on(controller, &node, access, job).await?).await };
-        let status = opened.await.err().filter(|status| !is_inconclusive(status))?;
-        Some((node.id, status.message().to_owned()))
+        match opened.await {
+            Err(error) if !is_inconclusive(&error) => Some((node.id, error.message().to_owned())),
+            _ => None,
+        }
     };
     let errors: Vec<_> =
         stream::iter(nodes).map(failure).buffer_unordered(PROBES_AT_ONCE).collect().await;
@@ -486,10 +513,10 @@ fn is_inconclusive(error: &Error) -> bool {
 }
 
 async fn probe(controller: &Controller, access: &Access) {
-    let missing = match find_missing(controller, access).await {
-        Err(status) if is_inconclusive(&status) => return,
-        result => result.map_err(|status| status.message().to_owned()),
-    };
+    let missing = find_missing(controller, access).await;
+    if missing.as_ref().is_err_and(is_inconclusive) {
+        return;
+    }
     // This cluster may have removed the probe's key meanwhile.
     if missing.is_err()
         && access.renewed(controller).repository.secrets != access.repository.secrets
@@ -498,7 +525,8 @@ async fn probe(controller: &Controller, access: &Access) {
     }
     let was_unreachable =
         matches!(of_repository(controller, &access.repository), Health::Unreachable(_));
-    if let (Err(error), false) = (&missing, was_unreachable) {
+    if !was_unreachable && let Err(error) = &missing {
+        let error = error.message();
         tracing::error!(repository = access.name, error, "a backup repository is unreachable");
     }
     controller.part::<Activity>().probes.note_probe(&access.repository, missing);
@@ -551,8 +579,12 @@ pub async fn note_verification(controller: &Controller, access: &Access, failure
     // that error clears when the repository is back.
     let is_reachable =
         controller.part::<Activity>().probes.edit(&access.repository, |it| it.error.is_none());
-    if let Some(status) = failure.filter(|it| is_reachable && it.kind() == ErrorKind::Refused) {
-        let (repository, error) = (access.name.clone(), status.message().to_owned());
+    if is_reachable
+        && let Some(failure) = failure
+        && failure.kind() == ErrorKind::Refused
+    {
+        let repository = access.name.clone();
+        let error = failure.message().to_owned();
         let failed = if controller.state().version >= BY_ID {
             BackupChange::NoteVerificationFailure { repository, error }
         } else {
@@ -710,7 +742,7 @@ mod tests {
             LastBackup { id: "b".into(), at: 10, consistency: String::new(), raised_order: None };
         state.vms.get_mut(&id(1)).unwrap().profile.last_backups.insert(repository(), last);
         assert_eq!(found(&state), Err(Unrestorable::NotProbed { repository: repository() }));
-        probes.note_probe(&nas, Err("gone".into()));
+        probes.note_probe(&nas, Err(Error::refused("gone")));
         assert!(matches!(found(&state), Err(Unrestorable::Unreachable { .. })));
         probes.note_probe(&nas, Ok(["b".into()].into()));
         assert_eq!(found(&state), Err(Unrestorable::Missing { repository: repository() }));
@@ -718,7 +750,7 @@ mod tests {
         assert_eq!(found(&state), Ok(()));
         let mut copied = state.clone();
         let vault = Repository { id: "vault".into(), ..nas.clone() };
-        probes.note_probe(&vault, Err("gone".into()));
+        probes.note_probe(&vault, Err(Error::refused("gone")));
         copied.backups.repositories.insert("vault".into(), vault);
         let known = &mut copied.vms.get_mut(&id(1)).unwrap().profile.last_backups;
         known.insert("vault".into(), known["nas"].clone());

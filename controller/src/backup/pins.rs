@@ -65,11 +65,11 @@ pub async fn reconcile_pins(controller: Arc<Controller>) {
         for (name, repository) in all {
             let access = Access { name, repository };
             if !failed_at.contains_key(&access.name)
-                && let Err(status) = reconcile(&controller, &access).await
+                && let Err(error) = reconcile(&controller, &access).await
             {
                 tracing::warn!(
                     repository = access.name,
-                    error = status.message(),
+                    error = error.message(),
                     "cannot update the pins"
                 );
                 failed_at.insert(access.name, Instant::now());

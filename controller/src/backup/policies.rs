@@ -10,7 +10,7 @@ use bellwether_core::backup::{
 };
 use bellwether_core::tasks::work::Operation;
 use bellwether_core::version::ADOPTION;
-use bellwether_core::{Outcome, State, Vm};
+use bellwether_core::{Outcome, State};
 use bellwether_proto::v1;
 use bellwether_types::VmId;
 use bellwether_types::text::excerpt;
@@ -46,7 +46,12 @@ const BUSY_WAIT_MAX: Duration = Duration::from_secs(3_600);
 /// if the repository is unreachable.
 const CORRECTION_RETRY_DELAY: Duration = Duration::from_secs(30);
 
-type Key = (String, PolicyJob);
+/// One job of one policy.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct RunKey {
+    policy: String,
+    job: PolicyJob,
+}
 
 /// The policies that an operator wants to run now, each with the start of its previous run.
 #[derive(Default)]
@@ -58,12 +63,12 @@ pub async fn run_backup_policy(
     v1::BackupPolicyRequest { name }: v1::BackupPolicyRequest,
 ) -> Result<v1::Done, Error> {
     let runs = |state: &State| state.backups.policies.get(&name).map(|it| it.backups.clone());
-    let before = runs(&controller.state()).ok_or_else(|| {
-        Error::not_found(format!(
+    let Some(before) = runs(&controller.state()) else {
+        return Err(Error::not_found(format!(
             "there is no backup policy `{}`; see `bell backup policy list`",
             excerpt(&name)
-        ))
-    })?;
+        )));
+    };
     if controller.state().shutdown.cluster.is_some() {
         return Err(Error::refused("the cluster is shut down; run `bell cluster start` first"));
     }
@@ -78,18 +83,24 @@ pub async fn run_backup_policy(
 }
 
 pub async fn run_policies(controller: Arc<Controller>) {
-    let (mut runs, slots) = (JoinSet::new(), Arc::new(Semaphore::new(JOBS_MAX)));
-    let mut under_way = BTreeMap::<Key, AbortHandle>::new();
+    let mut runs = JoinSet::new();
+    let slots = Arc::new(Semaphore::new(JOBS_MAX));
+    let mut under_way = BTreeMap::<RunKey, AbortHandle>::new();
     let mut changes = Changes::of(&controller);
     loop {
         while runs.try_join_next().is_some() {}
         under_way.retain(|_, run| !run.is_finished());
-        for ((policy, job), step) in next_steps(&controller, &under_way) {
+        for (key, step) in next_steps(&controller, &under_way) {
             let begins = step == RunStep::Begin;
-            if advance(&controller, &policy, job, step).await && begins {
-                let (controller, slots) = (Arc::clone(&controller), Arc::clone(&slots));
-                let run = Run { controller, policy: policy.clone(), slots };
-                under_way.insert((policy, job), runs.spawn(run.execute(job)));
+            let is_applied = advance(&controller, &key.policy, key.job, step).await;
+            if is_applied && begins {
+                let run = Run {
+                    controller: Arc::clone(&controller),
+                    policy: key.policy.clone(),
+                    slots: Arc::clone(&slots),
+                };
+                let handle = runs.spawn(run.execute(key.job));
+                under_way.insert(key, handle);
             }
         }
         let is_idle = controller.state().backups.policies.is_empty();
@@ -99,23 +110,27 @@ pub async fn run_policies(controller: Arc<Controller>) {
 
 fn next_steps(
     controller: &Controller,
-    under_way: &BTreeMap<Key, AbortHandle>,
-) -> Vec<(Key, RunStep)> {
+    under_way: &BTreeMap<RunKey, AbortHandle>,
+) -> Vec<(RunKey, RunStep)> {
     // Runs that fall due during a cluster shutdown are caught up after the restart, as after any other outage.
     if controller.state().shutdown.cluster.is_some() {
         return Vec::new();
     }
-    let (policies, now) = (controller.state().backups.policies.clone(), wall_ms());
-    let (mut steps, mut requests) = (Vec::new(), controller.part::<Requests>().0.lock());
+    let policies = controller.state().backups.policies.clone();
+    let now = wall_ms();
+    let mut steps = Vec::new();
+    let mut requests = controller.part::<Requests>().0.lock();
     requests.retain(|name, at| policies.get(name).is_some_and(|it| it.backups.last_at == *at));
     for (name, policy) in &policies {
         for job in PolicyJob::ALL {
-            let (key, due_at) = ((name.clone(), job), schedule::due_at(policy, job));
-            let step = policy.runs(job).next_step(due_at, now, under_way.contains_key(&key));
-            let is_requested = job == PolicyJob::Backup
-                && requests.contains_key(name)
-                && !under_way.contains_key(&key);
-            steps.extend(step.or(is_requested.then_some(RunStep::Begin)).map(|step| (key, step)));
+            let key = RunKey { policy: name.clone(), job };
+            let due_at = schedule::due_at(policy, job);
+            let is_under_way = under_way.contains_key(&key);
+            if let Some(step) = policy.runs(job).next_step(due_at, now, is_under_way) {
+                steps.push((key, step));
+            } else if job == PolicyJob::Backup && requests.contains_key(name) && !is_under_way {
+                steps.push((key, RunStep::Begin));
+            }
         }
     }
     steps
@@ -124,8 +139,13 @@ fn next_steps(
 /// Commits a step in the run of a policy's job, and returns whether the step was applied.
 async fn advance(controller: &Controller, policy: &str, job: PolicyJob, step: RunStep) -> bool {
     let change = BackupChange::AdvanceRun { policy: policy.into(), job, step, now: wall_ms() };
-    let warn = |it: &Error| tracing::warn!(policy, error = it.message(), "cannot record a run");
-    matches!(backup::change(controller, change).await.inspect_err(warn), Ok(Outcome::Done))
+    match backup::change(controller, change).await {
+        Ok(outcome) => matches!(outcome, Outcome::Done),
+        Err(error) => {
+            tracing::warn!(policy, error = error.message(), "cannot record a run");
+            false
+        }
+    }
 }
 
 /// One run of a policy's job.
@@ -139,7 +159,7 @@ impl Run {
     async fn execute(self, job: PolicyJob) {
         let Some(settings) = self.settings() else { return };
         let problems = match (Access::to(&self.controller, &settings.repository), job) {
-            (Err(status), _) => vec![status.message().to_owned()],
+            (Err(error), _) => vec![error.message().to_owned()],
             (Ok(access), PolicyJob::Backup) => self.back_up(&access, &settings).await,
             (Ok(_), PolicyJob::Verify) => {
                 let mut problems = Vec::new();
@@ -150,7 +170,7 @@ impl Run {
             }
             (Ok(_), PolicyJob::Test) => self.test(&settings).await,
         };
-        let error = (!problems.is_empty()).then(|| problems.join("; "));
+        let error = if problems.is_empty() { None } else { Some(problems.join("; ")) };
         advance(&self.controller, &self.policy, job, RunStep::End { error }).await;
     }
 
@@ -232,9 +252,11 @@ impl Run {
     async fn copy(&self) -> Result<v1::BackupProgress, Error> {
         let settings = self.settings().unwrap_or_default();
         let Some(copy) = &settings.copy else { return Ok(Default::default()) };
-        let [from, to] =
-            [&settings.repository, &copy.repository].map(|it| Access::to(&self.controller, it));
-        let route = Route { from: from?, to: to?, bytes_per_s: settings.bytes_per_s };
+        let route = Route {
+            from: Access::to(&self.controller, &settings.repository)?,
+            to: Access::to(&self.controller, &copy.repository)?,
+            bytes_per_s: settings.bytes_per_s,
+        };
         let task = self.task(Operation::CopyBackups);
         task.run_inline(
             route.begin(Vec::new()),
@@ -243,29 +265,27 @@ impl Run {
         .await
     }
 
+    /// Whether a restore test may begin. It waits for a test that the previous leader began, for a run that could prune
+    /// the chosen backup, and for the start of a cluster that was shut down.
+    fn may_test(&self, state: &State) -> bool {
+        let policy = state.backups.policies.get(&self.policy);
+        let is_backing_up = policy.is_some_and(|it| it.backups.is_running);
+        let is_testing = state.running_work().any(|it| it.operation == Operation::TestRestore);
+        !is_backing_up && !is_testing && state.shutdown.cluster.is_none()
+    }
+
     /// Tests the restore of one VM after the other. Each test outlives the leader, because it must delete its VM.
     async fn test(&self, settings: &PolicySettings) -> Vec<String> {
         let (groups, mut problems) = groups(&self.controller.state(), settings);
         let mut untested = VecDeque::from_iter(groups.into_iter().flatten());
         while let Some(id) = untested.pop_front() {
-            // Wait for a test that the previous leader began, for a run that could prune the chosen backup, and for the
-            // start of a cluster that was shut down.
-            let is_free = |state: &State| {
-                let is_backing_up = state
-                    .backups
-                    .policies
-                    .get(&self.policy)
-                    .is_some_and(|it| it.backups.is_running);
-                let is_testing =
-                    state.running_work().any(|it| it.operation == Operation::TestRestore);
-                (!is_backing_up && !is_testing && state.shutdown.cluster.is_none()).then_some(())
-            };
-            let waited = until(&self.controller, is_free).await;
-            let Some(settings) =
-                waited.ok().and(self.settings()).filter(|it| !it.test_schedule.is_empty())
-            else {
+            if until(&self.controller, |state| self.may_test(state).then_some(())).await.is_err() {
                 break;
-            };
+            }
+            let Some(settings) = self.settings() else { break };
+            if settings.test_schedule.is_empty() {
+                break;
+            }
             let Some(vm) = self.controller.state().vms.get(&id).cloned() else { continue };
             // A VM without a backup is reported as such.
             let Some(last) = vm.profile.last_backups.get(&settings.repository) else { continue };
@@ -305,8 +325,8 @@ impl Run {
             if plan.vms.is_empty() || self.settings().is_none() {
                 return Ok(());
             }
-            let (task, begin) =
-                (self.task(Operation::Backup), plan.begin(&self.controller.state(), Vec::new()));
+            let task = self.task(Operation::Backup);
+            let begin = plan.begin(&self.controller.state(), Vec::new());
             if !task.would_be_refused(&begin) {
                 return task.run_inline(begin, create::run(&task, &plan)).await.map(drop);
             }
@@ -322,13 +342,18 @@ impl Run {
     /// the run began.
     async fn apply_retention(&self, repository: &str) -> Result<(), Error> {
         let settings = self.settings().unwrap_or_default();
-        let own = (settings.repository == repository).then_some(settings.keep);
-        let keep = own.or(settings
-            .copy
-            .as_ref()
-            .filter(|it| it.repository == repository)
-            .map(|it| it.keep));
-        let Some(keep) = keep.filter(|it| *it != Retention::default()) else { return Ok(()) };
+        let keep = if settings.repository == repository {
+            settings.keep
+        } else if let Some(copy) = &settings.copy
+            && copy.repository == repository
+        {
+            copy.keep
+        } else {
+            return Ok(());
+        };
+        if keep == Retention::default() {
+            return Ok(());
+        }
         // A backup records only the name of its policy, and an earlier policy of that name may have covered other VMs.
         let vm_ids = {
             let state = self.controller.state();
@@ -347,7 +372,8 @@ impl Run {
 
     async fn verify(&self, repository: &str) -> Result<v1::BackupProgress, Error> {
         let access = &Access::to(&self.controller, repository)?;
-        let (_slot, task) = (self.slots.acquire().await, self.task(Operation::Verify));
+        let _slot = self.slots.acquire().await;
+        let task = self.task(Operation::Verify);
         let verify = repository::verify(&self.controller, access, String::new(), &task);
         task.run_inline(access.begin("verification", Vec::new()), verify).await
     }
@@ -365,28 +391,45 @@ fn problem_of(subject: &str, result: Result<v1::BackupProgress, Error>) -> Optio
 /// missing VM, or a time zone that this controller does not know.
 fn groups(state: &State, settings: &PolicySettings) -> (Vec<Vec<VmId>>, Vec<String>) {
     let covered = settings.covered_vms(state);
-    let is_gone = |id: &&VmId| !state.vms.contains_key(*id) && state.replication_of(**id).is_none();
-    let deleted = settings.vm_ids.iter().filter(is_gone);
-    let unknown = settings.vms.iter().filter(|name| state.find_vm(name).is_none());
-    let missing = deleted.map(|id| state.vm_label(*id)).chain(unknown.cloned());
-    let mut problems = Vec::from_iter(missing.map(|name| format!("there is no VM {name}")));
+    let mut problems = Vec::new();
+    for id in &settings.vm_ids {
+        if !state.vms.contains_key(id) && state.replication_of(*id).is_none() {
+            problems.push(format!("there is no VM {}", state.vm_label(*id)));
+        }
+    }
+    for name in &settings.vms {
+        if state.find_vm(name).is_none() {
+            problems.push(format!("there is no VM {name}"));
+        }
+    }
     // At a recovery site, a policy may only be waiting for VMs to arrive.
     let mut replicas = state.dr.replications.values().flat_map(|it| &it.vms);
     let awaits_vms = replicas.any(|(id, vm)| vm.has_policy_at_peer || settings.vm_ids.contains(id));
     if covered.is_empty() && problems.is_empty() && !awaits_vms {
         problems.push("no VM has any of its tags".into());
     }
-    let zone = schedule::time_zone(&settings.time_zone);
-    problems.extend(zone.err().map(|it| format!("it ran in UTC: {}", it.message())));
-    // Skip a VM that the other site owns, because its disks here are only a replica. A VM that is being restored or
-    // reverted cannot be backed up. Keep it apart from the VMs that are backed up together, so that only its own backup
-    // fails.
-    let here = covered.into_iter().filter(|vm| state.is_owned(vm.id));
-    let (together, alone): (Vec<&Vm>, Vec<&Vm>) =
-        here.partition(|vm| settings.together && create::check_whole(vm).is_ok());
-    let together =
-        Some(Vec::from_iter(together.iter().map(|vm| vm.id))).filter(|it| !it.is_empty());
-    (together.into_iter().chain(alone.iter().map(|vm| vec![vm.id])).collect(), problems)
+    if let Err(error) = schedule::time_zone(&settings.time_zone) {
+        problems.push(format!("it ran in UTC: {}", error.message()));
+    }
+    let mut together = Vec::new();
+    let mut groups = Vec::new();
+    for vm in covered {
+        // Skip a VM that the other site owns, because its disks here are only a replica.
+        if !state.is_owned(vm.id) {
+            continue;
+        }
+        // A VM that is being restored or reverted cannot be backed up. Keep it apart from the VMs that are backed up
+        // together, so that only its own backup fails.
+        if settings.together && create::check_whole(vm).is_ok() {
+            together.push(vm.id);
+        } else {
+            groups.push(vec![vm.id]);
+        }
+    }
+    if !together.is_empty() {
+        groups.insert(0, together);
+    }
+    (groups, problems)
 }
 
 /// The repositories that may have newer backups than a recovered state knows. From cluster version 4, the recovery
@@ -414,8 +457,8 @@ pub async fn correct_last_backups(controller: Arc<Controller>) {
             }
         }
         for name in names {
-            if let Err(status) = repository::correct_last(&controller, &name).await {
-                tracing::warn!(repository = name, error = status.message(), "cannot list backups");
+            if let Err(error) = repository::correct_last(&controller, &name).await {
+                tracing::warn!(repository = name, error = error.message(), "cannot list backups");
                 delay = CORRECTION_RETRY_DELAY;
             }
         }

@@ -51,7 +51,7 @@ pub(super) async fn complete_restore(
     commit_restore(controller, scope, restore, record, new).await?;
     let Restore { request, backup, vm, is_replacing, settings, notes, .. } = restore;
     if !*is_replacing {
-        notes.extend(inherit(controller, (request, backup, record), vm, task).await);
+        notes.extend(inherit(controller, request, backup, record, vm, task).await);
     }
     notes.extend(settings.forward_ports(controller, scope, vm.id).await);
     notes.extend(changed_addresses(controller, vm));
@@ -64,51 +64,52 @@ pub(super) async fn complete_restore(
 pub(super) async fn settle_after_last_leader(
     controller: &Controller,
     scope: &Scope,
-    (access, request): (&Access, &v1::RestoreBackupRequest),
+    access: &Access,
+    request: &v1::RestoreBackupRequest,
     mut done: v1::BackupProgress,
     task: &Task,
 ) -> v1::BackupProgress {
     let vm = done.vm_id.parse().ok().and_then(|id| controller.state().vms.get(&id).cloned());
-    let Some(vm) = vm.filter(|_| task.recall::<()>(SETTLED_STEP).is_none()) else {
+    let Some(vm) = vm else { return done };
+    if task.recall::<()>(SETTLED_STEP).is_some() {
         return done;
-    };
+    }
     let settled = async {
         let choice = request.choice.clone().unwrap_or_default();
         let (_, opened) = repository::open(controller, access, choice, false).await?;
         let record =
             v1::BackedUpVm::decode(opened.specification.as_slice()).map_err(record::unreadable)?;
-        let (backup, mut notes) = (opened.backup.unwrap_or_default(), Vec::new());
+        let backup = opened.backup.unwrap_or_default();
+        let mut notes = Vec::new();
         if vm.id == task.new_vm_id(0) {
-            notes.extend(inherit(controller, (request, &backup, &record), &vm, task).await);
+            notes.extend(inherit(controller, request, &backup, &record, &vm, task).await);
             let (_, forwards, _) = record::revive(
                 &controller.state(),
                 &record,
                 (vm.id, &vm.spec.name),
                 nics(request, false),
             )?;
-            notes.extend(
-                Settings::new(&backup, &record, None, forwards)
-                    .forward_ports(controller, scope, vm.id)
-                    .await,
-            );
+            let settings = Settings::new(&backup, &record, None, forwards);
+            notes.extend(settings.forward_ports(controller, scope, vm.id).await);
         }
         announce_restored(&vm, &backup, task).await;
         Ok::<_, Error>(notes)
     };
-    let settled = settled.await;
-    done.notes.extend(settled.unwrap_or_else(|status| {
-        vec![format!("the VM may lack its port forwards and backup policies: {}", status.message())]
-    }));
+    match settled.await {
+        Ok(notes) => done.notes.extend(notes),
+        Err(error) => done.notes.push(format!(
+            "the VM may lack its port forwards and backup policies: {}",
+            error.message()
+        )),
+    }
     done
 }
 
 /// Raises the event for a completed restore. For an instant restore, the job that fills the disks raises the event
 /// instead.
 async fn announce_restored(vm: &Vm, backup: &v1::Backup, task: &Task) {
-    let (step, ended) = (
-        Step::new(SETTLED_STEP, &()),
-        BackupChange::EndRestore { vm: vm.id, backup: backup.id.clone() },
-    );
+    let step = Step::new(SETTLED_STEP, &());
+    let ended = BackupChange::EndRestore { vm: vm.id, backup: backup.id.clone() };
     let _only_an_event = match vm.profile.restoring {
         None => task.commit(step, Change::Backup(ended)).await.map(drop),
         Some(_) => task.note(step).await,
@@ -122,7 +123,8 @@ async fn commit_restore(
     record: &v1::BackedUpVm,
     new: &NewVolumes,
 ) -> Result<(), Error> {
-    let (mut vm, source) = (restore.vm.clone(), last_backups_of(controller, restore));
+    let mut vm = restore.vm.clone();
+    let source = last_backups_of(controller, restore);
     if !restore.is_replacing {
         vm.profile.last_backups = source;
         return commit_provision(controller, vm, new, None, restored(restore)).await;
@@ -160,14 +162,18 @@ async fn commit_restore(
 /// Returns notes for the operator.
 async fn inherit(
     controller: &Controller,
-    (request, backup, record): (&v1::RestoreBackupRequest, &v1::Backup, &v1::BackedUpVm),
+    request: &v1::RestoreBackupRequest,
+    backup: &v1::Backup,
+    record: &v1::BackedUpVm,
     vm: &Vm,
     task: &Task,
 ) -> Vec<String> {
     let is_by_id = controller.state().version >= version::BY_ID;
     let is_heir = is_by_id && request.name.is_empty() && !backup.vm_exists;
-    let is_due = is_heir && task.recall::<()>(INHERITED_STEP).is_none();
-    let Some(deleted) = backup.vm_id.parse().ok().filter(|_| is_due) else { return Vec::new() };
+    if !is_heir || task.recall::<()>(INHERITED_STEP).is_some() {
+        return Vec::new();
+    }
+    let Ok(deleted) = backup.vm_id.parse() else { return Vec::new() };
     let names = predecessors(&controller.state(), record, None, &vm.spec.disks);
     let change = BackupChange::Inherit { vm: vm.id, deleted, predecessors: names.clone() };
     match task.commit(Step::new(INHERITED_STEP, &()), Change::Backup(change)).await {
@@ -186,23 +192,33 @@ fn last_backups_of(
     controller: &Controller,
     Restore { access, backup, .. }: &Restore,
 ) -> BTreeMap<String, LastBackup> {
-    let (state, id) = (controller.state(), &backup.id);
-    let known = state.backups.repositories.get(&access.name);
-    let good = known.filter(|it| !it.damaged.contains(id) && !it.deleting.contains(id));
-    BTreeMap::from_iter(
-        good.map(|_| (access.name.clone(), repository::last_backup(state.version, backup))),
-    )
+    let state = controller.state();
+    let mut last_backups = BTreeMap::new();
+    if let Some(known) = state.backups.repositories.get(&access.name)
+        && !known.damaged.contains(&backup.id)
+        && !known.deleting.contains(&backup.id)
+    {
+        last_backups.insert(access.name.clone(), repository::last_backup(state.version, backup));
+    }
+    last_backups
 }
 
 /// Returns a note for each previous disk that is kept under a new name, because a restored disk took its old name.
 fn renamed(state: &State, names: &Predecessors) -> Vec<String> {
-    let note = |(new, old): (&String, &String)| {
-        let kept =
-            &state.catalog.volumes.get(old).filter(|it| it.state == VolumeState::Ready)?.name;
-        let (name, remedy) = (&state.catalog.volumes.get(new)?.name, disposal(state, old, kept));
-        Some(format!("the previous disk {name} was detached and kept as {kept}; {remedy}"))
-    };
-    names.iter().filter_map(note).collect()
+    let mut notes = Vec::new();
+    for (new_path, old_path) in names {
+        if let Some(old) = state.catalog.volumes.get(old_path)
+            && old.state == VolumeState::Ready
+            && let Some(new) = state.catalog.volumes.get(new_path)
+        {
+            let remedy = disposal(state, old_path, &old.name);
+            notes.push(format!(
+                "the previous disk {} was detached and kept as {}; {remedy}",
+                new.name, old.name
+            ));
+        }
+    }
+    notes
 }
 
 /// Tells the operator how to delete a disk that was detached from its VM.
@@ -217,31 +233,38 @@ fn disposal(state: &State, path: &str, name: &str) -> String {
 
 /// Returns a note for each disk that the restore detaches from the VM, except the disks that [`renamed`] reports.
 fn detached(state: &State, old: &Vm, new: &Spec, names: &Predecessors) -> Vec<String> {
-    let lost = old.spec.disks.iter().filter(|disk| new.disks.iter().all(|it| it.path != disk.path));
-    let is_incomplete = |disk: &DiskSpec| {
-        old.profile
-            .restoring
-            .iter()
-            .flat_map(|it| it.files.keys())
-            .any(|it| disk.path == Path::new(it))
-    };
-    let note = |disk: &DiskSpec| match state.volume_at(&disk.path) {
-        Some(volume) if is_incomplete(disk) => Some(format!(
-            "the previous disk {} was deleted, because its restore was not complete",
-            volume.name
-        )),
-        Some(_) if names.values().any(|it| disk.path == Path::new(it)) => None,
-        Some(volume) if volume.kind == VolumeKind::Disk => Some(format!(
-            "the previous disk {} was detached and kept; {}",
-            volume.name,
-            disposal(state, &disk.path.display().to_string(), &volume.name)
-        )),
-        Some(volume) if volume.kind == VolumeKind::Nvram => {
-            Some("the previous UEFI variables and TPM state were discarded".to_owned())
+    let mut notes = Vec::new();
+    for disk in &old.spec.disks {
+        if new.disks.iter().any(|it| it.path == disk.path) {
+            continue;
         }
-        Some(_) => None,
-        None if disk.options.bus == DiskBus::Cdrom => None,
-        None => Some(format!("the previous disk {} was detached and kept", disk.path.display())),
-    };
-    lost.filter_map(note).collect()
+        let Some(volume) = state.volume_at(&disk.path) else {
+            if disk.options.bus != DiskBus::Cdrom {
+                notes.push(format!(
+                    "the previous disk {} was detached and kept",
+                    disk.path.display()
+                ));
+            }
+            continue;
+        };
+        let name = &volume.name;
+        let is_renamed = names.values().any(|it| disk.path == Path::new(it));
+        if is_incomplete(old, disk) {
+            notes.push(format!(
+                "the previous disk {name} was deleted, because its restore was not complete"
+            ));
+        } else if !is_renamed && volume.kind == VolumeKind::Disk {
+            let remedy = disposal(state, &disk.path.display().to_string(), name);
+            notes.push(format!("the previous disk {name} was detached and kept; {remedy}"));
+        } else if !is_renamed && volume.kind == VolumeKind::Nvram {
+            notes.push("the previous UEFI variables and TPM state were discarded".to_owned());
+        }
+    }
+    notes
+}
+
+/// Whether an earlier instant restore has not finished filling the disk.
+fn is_incomplete(vm: &Vm, disk: &DiskSpec) -> bool {
+    let Some(restoring) = &vm.profile.restoring else { return false };
+    restoring.files.keys().any(|path| disk.path == Path::new(path))
 }

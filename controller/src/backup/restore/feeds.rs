@@ -87,14 +87,14 @@ async fn feed(controller: Arc<Controller>, vm: VmId) {
             // A failure must not keep the guest from its blocks. Only a recovery needs the record.
             match fill_records::record(&controller, &target.node, vm, &target.mark).await {
                 Ok(()) => is_recorded = true,
-                Err(status) => {
-                    tracing::debug!(vm_id = %vm, error = status.message(), "cannot record the source of a restore");
+                Err(error) => {
+                    tracing::debug!(vm_id = %vm, error = error.message(), "cannot record the source of a restore");
                 }
             }
         }
         let before = progress.latest().bytes;
-        let Err(status) = attempt(&controller, vm, &target, &progress).await else { return };
-        let error = status.message();
+        let Err(error) = attempt(&controller, vm, &target, &progress).await else { return };
+        let error = error.message();
         tracing::debug!(vm_id = %vm, error, "the feed of a restore has failed");
         if progress.latest().bytes > before {
             (backoff, good_at) = (RETRY, Instant::now());

@@ -24,6 +24,7 @@ use crate::vms::lifecycle::possible_node;
 use crate::vms::provision::{placeholder, volume_name};
 
 const OWN_JOB_BYTES_MIN: u64 = 16 << 20;
+
 /// A disk, kernel or initrd of the backup.
 pub(super) struct File {
     name: String,
@@ -40,29 +41,33 @@ pub(super) struct File {
 }
 
 pub(super) fn files(record: &v1::BackedUpVm, spec: &Spec) -> Vec<File> {
-    let disks = spec.disks.iter().zip(&record.disks).map(|(disk, was)| {
-        let kind = record::volume_kind(disk, was);
-        File {
-            name: was.file.clone(),
+    let mut files = Vec::new();
+    for (disk, recorded) in spec.disks.iter().zip(&record.disks) {
+        let kind = record::volume_kind(disk, recorded);
+        files.push(File {
+            name: recorded.file.clone(),
             kind,
-            storage: was.storage.clone(),
-            volume: was.name.clone(),
+            storage: recorded.storage.clone(),
+            volume: recorded.name.clone(),
             is_writable: !disk.read_only,
             is_encrypted: is_encrypted(&disk.path),
             is_reused: disk.read_only && kind != VolumeKind::Seed,
+        });
+    }
+    for (name, path) in [(KERNEL, &spec.kernel), (INITRD, &spec.initrd)] {
+        if path.is_some() {
+            files.push(File {
+                name: name.into(),
+                kind: VolumeKind::Kernel,
+                storage: String::new(),
+                volume: String::new(),
+                is_writable: false,
+                is_encrypted: false,
+                is_reused: true,
+            });
         }
-    });
-    let boot = [(KERNEL, &spec.kernel), (INITRD, &spec.initrd)].into_iter();
-    let boot = boot.filter(|(_, path)| path.is_some()).map(|(name, _)| File {
-        name: name.into(),
-        kind: VolumeKind::Kernel,
-        storage: String::new(),
-        volume: String::new(),
-        is_writable: false,
-        is_encrypted: false,
-        is_reused: true,
-    });
-    disks.chain(boot).collect()
+    }
+    files
 }
 
 /// Decides for each file whether to restore a copy, or to reuse the original file from which the backup was made.
@@ -96,11 +101,11 @@ fn confine_restore(
     let state = controller.state();
     let Restore { request, vm, files, is_replacing, .. } = restore;
     scope.check_restore(request, &vm.profile.pool)?;
-    vm.spec.disks.iter().try_for_each(|disk| scope.check_format(disk))?;
-    if !*is_replacing {
-        scope.check_nics(&state, None, vm).map_err(|refused| {
-            Error::denied(format!("{}; or {WITHOUT_NICS}", refused.message()))
-        })?;
+    for disk in &vm.spec.disks {
+        scope.check_format(disk)?;
+    }
+    if !*is_replacing && let Err(refused) = scope.check_nics(&state, None, vm) {
+        return Err(Error::denied(format!("{}; or {WITHOUT_NICS}", refused.message())));
     }
     for (file, path) in files.iter_mut().zip(paths(&mut vm.spec)) {
         let is_image = state.volume_at(path).is_some_and(|it| it.kind == VolumeKind::Image);
@@ -112,7 +117,7 @@ fn confine_restore(
 /// Decides which read-only files need not be restored, and finds other problems before anything is copied.
 async fn find_originals(controller: &Controller, restore: &mut Restore) -> Result<(), Error> {
     // A node that does not answer says nothing about the backup, so it only interrupts a test.
-    let code = if restore.is_test { ErrorKind::Aborted } else { ErrorKind::Refused };
+    let kind = if restore.is_test { ErrorKind::Aborted } else { ErrorKind::Refused };
     let node = match possible_node(controller, &restore.vm.spec) {
         Some(node) => node,
         None if restore.is_test => return Err(Error::aborted(no_worker().message())),
@@ -120,10 +125,12 @@ async fn find_originals(controller: &Controller, restore: &mut Restore) -> Resul
     };
     let spec = restore.vm.spec.clone();
     restore.forget_paths();
-    let problems = agents::inspect_in_detail(controller, &node, &restore.vm.spec).await;
-    let mut problems = problems
-        .map_err(|error| Error::new(code, format!("{}: {}", node.name, error.message())))?;
-    let (state, asked) = (controller.state(), paths(&mut restore.vm.spec));
+    let mut problems = match agents::inspect_in_detail(controller, &node, &restore.vm.spec).await {
+        Ok(problems) => problems,
+        Err(error) => return Err(Error::new(kind, format!("{}: {}", node.name, error.message()))),
+    };
+    let state = controller.state();
+    let asked = paths(&mut restore.vm.spec);
     for (file, path) in restore.files.iter_mut().zip(asked) {
         let before = problems.len();
         problems.retain(|problem| Path::new(&problem.path) != path.as_path());
@@ -168,21 +175,100 @@ async fn restore_cd(
     }
 }
 
+/// A file that a data mover has to write.
+struct FileWrite {
+    target: v1::RestoreTarget,
+    bytes: u64,
+}
+
 /// Records a volume for each file of the backup, and has a data mover write the file. Skips a file if the restored
 /// VM reuses the original.
 pub(super) async fn write_files(
     controller: &Controller,
-    Restore { access, request, backup, vm, files, .. }: &mut Restore,
+    restore: &mut Restore,
     new: &mut NewVolumes,
     task: &Task,
 ) -> Result<(), Error> {
-    let step = format!("restoring {}", vm.spec.name);
+    let step = format!("restoring {}", restore.vm.spec.name);
     task.progress.step(&step);
     let resumable = task.writes_resumably().await?;
+    let writes = add_volumes(controller, restore, new, resumable).await?;
+    let Restore { access, backup, vm, .. } = restore;
+    let node = mover::node_for(controller, &vm.spec).await?;
+    let total_bytes = bytes_to_copy(&writes);
+    let mut done_bytes = 0;
+    for batch in batches(writes) {
+        let bytes = bytes_to_copy(&batch);
+        let mut names = Vec::new();
+        let mut targets = Vec::new();
+        for write in batch {
+            names.push(write.target.name.clone());
+            targets.push(write.target);
+        }
+        let written = format!("write {}", names.join(", "));
+        if task.recall::<()>(&written).is_none() {
+            let job = Job::Restore(v1::RestoreJob { backup_id: backup.id.clone(), targets });
+            // Do not forward the mover's progress reports as they are: they use the name that the VM had in the
+            // backup, and count only the bytes that the repository stores. Scale them to the size of the files
+            // instead.
+            let relay = |output| {
+                if let Output::Progress(report) = output {
+                    let part = (u128::from(bytes) * u128::from(report.bytes))
+                        .checked_div(report.total_bytes.into());
+                    task.progress.report(&step, done_bytes + part.unwrap_or(0) as u64, total_bytes);
+                }
+            };
+            let write = || async {
+                Mover::on(controller, &node, access, job.clone()).await?.drain(relay).await
+            };
+            task.despite_last_leader(write).await?;
+            task.note(Step::new(written, &())).await?;
+        }
+        done_bytes += bytes;
+    }
+    Ok(())
+}
+
+/// The size of the files that are copied now, as opposed to on demand.
+fn bytes_to_copy(writes: &[FileWrite]) -> u64 {
+    let mut bytes = 0;
+    for write in writes {
+        if !write.target.on_demand {
+            bytes += write.bytes;
+        }
+    }
+    bytes
+}
+
+/// Divides the files among jobs. Each large file has a job of its own, so that a file which is complete need not be
+/// written again after a leader change. The other files share the last job.
+fn batches(writes: Vec<FileWrite>) -> Vec<Vec<FileWrite>> {
+    let mut batches = Vec::new();
+    let mut small = Vec::new();
+    for write in writes {
+        if !write.target.on_demand && write.bytes >= OWN_JOB_BYTES_MIN {
+            batches.push(vec![write]);
+        } else {
+            small.push(write);
+        }
+    }
+    if !small.is_empty() {
+        batches.push(small);
+    }
+    batches
+}
+
+/// Records a volume for each file that is not reused, and puts its path into the VM's specification.
+async fn add_volumes(
+    controller: &Controller,
+    Restore { access, request, backup, vm, files, .. }: &mut Restore,
+    new: &mut NewVolumes,
+    resumable: bool,
+) -> Result<Vec<FileWrite>, Error> {
     // A backup may be older than the encryption of its VM.
     let ids = [Ok(vm.id), backup.vm_id.parse()];
     let is_vm_encrypted = ids.iter().flatten().any(|id| controller.state().was_last_encrypted(*id));
-    let mut targets = Vec::new();
+    let mut writes = Vec::new();
     for (index, file) in files.iter().enumerate() {
         if file.is_reused {
             continue;
@@ -208,10 +294,8 @@ pub(super) async fn write_files(
         } else {
             Keying::Same(None)
         };
-        let target = new
-            .add_with(&file.name, (new_volumes::for_vm(volume, vm, bytes), keying), Some(&vm.spec))
-            .await?
-            .file;
+        let volume = new_volumes::for_vm(volume, vm, bytes);
+        let target = new.add_with(&file.name, (volume, keying), Some(&vm.spec)).await?.file;
         *paths(&mut vm.spec)[index] = target.path.clone().into();
         new.finished.insert(target.path.clone(), bytes);
         let on_demand = file.is_writable && file.kind == VolumeKind::Disk && is_instant(request);
@@ -224,46 +308,11 @@ pub(super) async fn write_files(
             });
             mark.files.insert(target.path.clone(), file.name.clone());
         }
-        targets.push((
-            v1::RestoreTarget { name: file.name.clone(), file: Some(target), on_demand, resumable },
-            bytes,
-        ));
+        let name = file.name.clone();
+        let target = v1::RestoreTarget { name, file: Some(target), on_demand, resumable };
+        writes.push(FileWrite { target, bytes });
     }
-    let node = mover::node_for(controller, &vm.spec).await?;
-    let total_bytes = targets.iter().filter(|it| !it.0.on_demand).map(|it| it.1).sum();
-    // Each large file has a job of its own, so that a file which is complete need not be written again after a
-    // leader change.
-    let (large, small): (Vec<_>, Vec<_>) =
-        targets.into_iter().partition(|(it, bytes)| !it.on_demand && *bytes >= OWN_JOB_BYTES_MIN);
-    let mut done_bytes = 0;
-    for batch in large.into_iter().map(|it| vec![it]).chain([small]).filter(|it| !it.is_empty()) {
-        let bytes: u64 = batch.iter().filter(|it| !it.0.on_demand).map(|it| it.1).sum();
-        let targets = Vec::from_iter(batch.into_iter().map(|it| it.0));
-        let written = format!(
-            "write {}",
-            Vec::from_iter(targets.iter().map(|it| it.name.as_str())).join(", ")
-        );
-        if task.recall::<()>(&written).is_none() {
-            let job = Job::Restore(v1::RestoreJob { backup_id: backup.id.clone(), targets });
-            // Do not forward the mover's progress reports as they are: they use the name that the VM had in the
-            // backup, and count only the bytes that the repository stores. Scale them to the size of the files
-            // instead.
-            let relay = |output| {
-                if let Output::Progress(report) = output {
-                    let part = (u128::from(bytes) * u128::from(report.bytes))
-                        .checked_div(report.total_bytes.into());
-                    task.progress.report(&step, done_bytes + part.unwrap_or(0) as u64, total_bytes);
-                }
-            };
-            let write = || async {
-                Mover::on(controller, &node, access, job.clone()).await?.drain(relay).await
-            };
-            task.despite_last_leader(write).await?;
-            task.note(Step::new(written, &())).await?;
-        }
-        done_bytes += bytes;
-    }
-    Ok(())
+    Ok(writes)
 }
 
 impl Restore {
@@ -306,12 +355,6 @@ fn is_read_by_vms(state: &State, path: &Path) -> bool {
 /// Whether a VM with the specification `like` may use the file as a read-only disk.
 fn is_shareable(state: &State, like: &Spec, path: &Path) -> bool {
     let disks = vec![DiskSpec { read_only: true, ..DiskSpec::raw(path) }];
-    state
-        .check_disks_free(&like.clone().map(|it| VmSpec {
-            disks,
-            kernel: None,
-            initrd: None,
-            ..it
-        }))
-        .is_ok()
+    let spec = like.clone().map(|it| VmSpec { disks, kernel: None, initrd: None, ..it });
+    state.check_disks_free(&spec).is_ok()
 }

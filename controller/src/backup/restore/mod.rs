@@ -103,10 +103,12 @@ fn target_as_begun<'a>(state: &'a State, task: &Task) -> Result<(String, Option<
 }
 
 fn nics(request: &v1::RestoreBackupRequest, is_replacing: bool) -> Nics {
-    match request.name.is_empty() {
-        _ if is_replacing || request.no_nics => Nics::Omitted,
-        true => Nics::OldAddresses,
-        false => Nics::NewAddresses,
+    if is_replacing || request.no_nics {
+        Nics::Omitted
+    } else if request.name.is_empty() {
+        Nics::OldAddresses
+    } else {
+        Nics::NewAddresses
     }
 }
 
@@ -176,13 +178,13 @@ async fn restore_and_start(
     let done = match task.recall(RESTORED_STEP) {
         None => write_and_commit(controller, &requester.scope, access, request, task).await?,
         Some(done) => {
-            settle_after_last_leader(controller, &requester.scope, (&access, &request), done, task)
+            settle_after_last_leader(controller, &requester.scope, &access, &request, done, task)
                 .await
         }
     };
     let vm = done.vm_id.parse().map_err(|_| Error::internal("the restore has no VM"))?;
     if start {
-        start_restored(controller, requester, (vm, &done.vm_name), task).await?;
+        start_restored(controller, requester, vm, &done.vm_name, task).await?;
     }
     Ok(with_names(controller, done))
 }
@@ -199,12 +201,8 @@ async fn write_and_commit(
     // uses the backup, and could delete it. A full restore would then just fail, but an instant restore would lose
     // a running guest's disks.
     let turn = if is_instant(&request) {
-        Some(
-            task.unless_cancelled(async {
-                Ok(repository::take_turn(controller, &access.name, progress).await)
-            })
-            .await?,
-        )
+        let waiting = async { Ok(repository::take_turn(controller, &access.name, progress).await) };
+        Some(task.unless_cancelled(waiting).await?)
     } else {
         None
     };
@@ -222,7 +220,7 @@ async fn write_and_commit(
     drop((mover, turn));
     let record =
         v1::BackedUpVm::decode(opened.specification.as_slice()).map_err(record::unreadable)?;
-    let mut restore = draft_restore(controller, (access, request, backup), &record, task)?;
+    let mut restore = draft_restore(controller, access, request, backup, &record, task)?;
     restore.notes.extend(opened.notes);
     return_to_pool(controller, &mut restore, task).await?;
     plan_files(controller, scope, &mut restore, &record, &opened.unchanged_files).await?;
@@ -234,19 +232,21 @@ async fn write_and_commit(
     }
     task.begin(restore.begin()).await?;
     let mut new = NewVolumes::of_task(task);
-    let committed = match task
-        .unless_cancelled(write_files(controller, &mut restore, &mut new, task))
-        .await
-    {
+    let written =
+        task.unless_cancelled(write_files(controller, &mut restore, &mut new, task)).await;
+    let committed = match written {
         Ok(()) => complete_restore(controller, scope, &mut restore, &record, &mut new, task).await,
         Err(error) => Err(error),
     };
-    new.settle(committed).await.map(|()| restore.result())
+    new.settle(committed).await?;
+    Ok(restore.result())
 }
 
 fn draft_restore(
     controller: &Controller,
-    (access, request, backup): (Access, v1::RestoreBackupRequest, v1::Backup),
+    access: Access,
+    request: v1::RestoreBackupRequest,
+    backup: v1::Backup,
     record: &v1::BackedUpVm,
     task: &Task,
 ) -> Result<Restore, Error> {
@@ -262,9 +262,9 @@ fn draft_restore(
         (task.new_vm_id(0), name),
         nics(&request, existing.is_some()),
     );
-    let (mut vm, forwards, mut notes) = revived.map_err(|status| match status.kind() {
-        ErrorKind::Damaged => record::unreadable(status.message()),
-        _ => status,
+    let (mut vm, forwards, mut notes) = revived.map_err(|error| match error.kind() {
+        ErrorKind::Damaged => record::unreadable(error.message()),
+        _ => error,
     })?;
     let quarantine = vm.profile.quarantine.take();
     if let Some(old) = *existing {
@@ -322,7 +322,8 @@ async fn return_to_pool(
 
 /// Checks in advance that the final commit and the VM's start would be accepted.
 fn check_restore(controller: &Controller, restore: &Restore) -> Result<(), Error> {
-    let (state, Restore { vm, request, .. }) = (controller.state(), restore);
+    let state = controller.state();
+    let Restore { vm, request, .. } = restore;
     if !restore.is_replacing {
         state.check_new_vm(vm).map_err(refusal)?;
         if state.check_macs_free(vm.id, &vm.spec, &[]).is_err() {

@@ -21,11 +21,26 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// trying.
 const STALL_WAIT_MAX: Duration = Duration::from_secs(120);
 
+/// How far a restored VM is from running on complete disks.
+enum Recovery {
+    Complete,
+    Advancing(Report),
+    /// The cluster keeps trying.
+    Stalled {
+        report: Report,
+        why: String,
+    },
+    Failed {
+        why: String,
+    },
+}
+
 /// Starts the VM, and waits until it runs and its disks are complete.
 pub(super) async fn start_restored(
     controller: &Controller,
     requester: &Requester,
-    (id, name): (VmId, &str),
+    id: VmId,
+    name: &str,
     work: &Task,
 ) -> Result<(), Error> {
     let unfinished = |why: &str| {
@@ -33,32 +48,37 @@ pub(super) async fn start_restored(
             "VM {name} was created from the backup, but {why}; see `bell vm show {name}`"
         ))
     };
-    let task = match work.recall(STARTED_STEP) {
+    let stored_task = match work.recall(STARTED_STEP) {
         Some(task) => task,
-        None => {
-            let started = start_unless_starting(controller, requester, id, work).await;
-            let task =
-                started.map_err(|it| unfinished(&format!("not started: {}", it.message())))?;
-            work.once(STARTED_STEP, task).await?
-        }
+        None => match start_unless_starting(controller, requester, id, work).await {
+            Ok(task) => work.once(STARTED_STEP, task).await?,
+            Err(error) => return Err(unfinished(&format!("not started: {}", error.message()))),
+        },
     };
-    let mut good_at = Instant::now();
+    let start = if stored_task == 0 { None } else { Some(TaskId(stored_task)) };
+    let mut advanced_at = Instant::now();
     loop {
-        match watch_restore(controller, id, TaskId(task)).map_err(|why| unfinished(&why))? {
-            None => return Ok(()),
-            Some((_, Some(why))) if good_at.elapsed() > STALL_WAIT_MAX => {
-                return Err(unfinished(&format!("{why}; the cluster keeps trying")));
+        let report = match watch_restore(controller, id, start) {
+            Recovery::Complete => return Ok(()),
+            Recovery::Failed { why } => return Err(unfinished(&why)),
+            Recovery::Stalled { report, why } => {
+                if advanced_at.elapsed() > STALL_WAIT_MAX {
+                    return Err(unfinished(&format!("{why}; the cluster keeps trying")));
+                }
+                report
             }
-            Some((report, obstacle)) => {
-                good_at = if obstacle.is_none() { Instant::now() } else { good_at };
-                work.progress.update(|it| *it = Report { task: it.task, ..report });
+            Recovery::Advancing(report) => {
+                advanced_at = Instant::now();
+                report
             }
-        }
+        };
+        work.progress.update(|it| *it = Report { task: it.task, ..report });
         sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Starts the VM unless it is already starting or running. Returns the ID of its task, or 0 if the VM is running.
+/// Starts the VM unless it is already starting or running. Returns what [`STARTED_STEP`] stores: the ID of the VM's
+/// task, or 0 if the VM is running.
 async fn start_unless_starting(
     controller: &Controller,
     requester: &Requester,
@@ -73,33 +93,40 @@ async fn start_unless_starting(
     Ok(start_vm(controller, requester, request, work.by.clone()).await?.task)
 }
 
-/// Returns the restore's progress, and the reason why it is stalled, if it is. Returns `None` once the restore is
-/// complete, and an error if it cannot continue.
-fn watch_restore(
-    controller: &Controller,
-    id: VmId,
-    start: TaskId,
-) -> Result<Option<(Report, Option<String>)>, String> {
+/// `start` is the task that starts the VM, unless the VM was running already.
+fn watch_restore(controller: &Controller, id: VmId, start: Option<TaskId>) -> Recovery {
     let state = controller.state();
-    let vm = state.vms.get(&id).ok_or("it was deleted since")?;
-    let pending = vm.pending.as_ref().map(|why| format!("it is not running: {why}"));
-    if let Some(Err(error)) = state.tasks.get(&start).and_then(|task| task.outcome.as_ref()) {
-        return Err(format!("its start failed: {error}"));
+    let Some(vm) = state.vms.get(&id) else {
+        return Recovery::Failed { why: "it was deleted since".into() };
+    };
+    if let Some(start) = start
+        && let Some(task) = state.tasks.get(&start)
+        && let Some(Err(error)) = &task.outcome
+    {
+        return Recovery::Failed { why: format!("its start failed: {error}") };
     }
-    let is_off = vm.place.runner().is_none() && vm.task.is_none();
-    match &vm.profile.restoring {
-        Some(_) if is_off && (vm.desired != Desired::Running || vm.halted.is_some()) => {
-            Err("it has stopped before its disks were complete; start it to continue".into())
+    let report = if let Some(mark) = &vm.profile.restoring {
+        let is_off = vm.place.runner().is_none() && vm.task.is_none();
+        if is_off && (vm.desired != Desired::Running || vm.halted.is_some()) {
+            let why = "it has stopped before its disks were complete; start it to continue";
+            return Recovery::Failed { why: why.into() };
         }
-        Some(mark) => {
-            let stalled = mark.error.as_ref().map(|why| format!("blocks are missing: {why}"));
-            Ok(Some((restore_progress(controller, vm, mark), stalled.or(pending))))
+        let report = restore_progress(controller, vm, mark);
+        if let Some(error) = &mark.error {
+            return Recovery::Stalled { report, why: format!("blocks are missing: {error}") };
         }
-        None if vm.task == Some(start) => {
-            let why = vm.pending.as_ref().map(|why| format!(": {why}")).unwrap_or_default();
-            let step = format!("starting {}{why}", vm.spec.name);
-            Ok(Some((Report { step, vm_id: id.to_string(), ..Report::default() }, pending)))
-        }
-        None => Ok(None),
+        report
+    } else if start.is_some() && vm.task == start {
+        let step = match &vm.pending {
+            Some(why) => format!("starting {}: {why}", vm.spec.name),
+            None => format!("starting {}", vm.spec.name),
+        };
+        Report { step, vm_id: id.to_string(), ..Report::default() }
+    } else {
+        return Recovery::Complete;
+    };
+    match &vm.pending {
+        Some(why) => Recovery::Stalled { report, why: format!("it is not running: {why}") },
+        None => Recovery::Advancing(report),
     }
 }

@@ -55,55 +55,83 @@ pub(super) fn predecessors(
     old: Option<&Vm>,
     new: &[DiskSpec],
 ) -> Predecessors {
-    let recorded = record.spec.iter().flat_map(|spec| &spec.disks).map(|it| Path::new(&it.path));
-    let recorded = Vec::from_iter(recorded);
-    let mut free: Vec<(&Path, Option<usize>)> = match old {
-        Some(vm) => {
-            let disks = vm.spec.disks.iter().enumerate();
-            disks.map(|(index, disk)| (disk.path.as_path(), Some(disk.slot_at(index)))).collect()
+    let mut recorded = Vec::new();
+    if let Some(spec) = &record.spec {
+        for disk in &spec.disks {
+            recorded.push(Path::new(&disk.path));
         }
-        None => recorded
-            .iter()
-            .zip(&record.disks)
-            .map(|(path, was)| (successor(state, path, &was.name), None))
-            .collect(),
-    };
-    let is_disk = |path: &Path| state.volume_at(path).is_some_and(|it| it.kind == VolumeKind::Disk);
-    free.retain(|(path, _)| {
-        let is_shared = state.users_of(&text(path)).any(|vm| old.is_none_or(|old| old.id != vm.id));
-        let is_kept = new.iter().any(|disk| disk.path == *path);
-        state.version >= version::BY_ID && is_disk(path) && !is_shared && !is_kept
-    });
-    let has_name = |path: &Path, index: usize| {
-        state.volume_at(path).is_some_and(|it| it.name == record.disks[index].name)
-    };
-    type Rule<'a> = &'a dyn Fn(usize, &Path, Option<usize>) -> bool;
-    let rules: [Rule<'_>; 3] = [
-        &|index, path, _| recorded[index] == path,
-        &|index, path, _| has_name(path, index),
-        &|index, _, slot| slot == Some(new[index].slot_at(index)),
-    ];
+    }
+    let mut candidates = Vec::new();
+    if let Some(vm) = old {
+        for (index, disk) in vm.spec.disks.iter().enumerate() {
+            candidates.push(Candidate { path: &disk.path, slot: Some(disk.slot_at(index)) });
+        }
+    } else {
+        for (path, disk) in recorded.iter().zip(&record.disks) {
+            candidates.push(Candidate { path: successor(state, path, &disk.name), slot: None });
+        }
+    }
+    candidates.retain(|candidate| may_lose_its_name(state, candidate.path, old, new));
+
     let mut found = Predecessors::new();
-    for rule in rules {
+    for rule in [MatchBy::Path, MatchBy::Name, MatchBy::Slot] {
         for (index, disk) in new.iter().enumerate().take(recorded.len().min(record.disks.len())) {
-            let is_new = is_disk(&disk.path) && recorded[index] != disk.path;
-            if is_new && !found.contains_key(&text(&disk.path)) {
-                let position = free.iter().position(|(path, slot)| rule(index, path, *slot));
-                found.extend(position.map(|it| (text(&disk.path), text(free.remove(it).0))));
+            let is_new = is_disk(state, &disk.path) && recorded[index] != disk.path;
+            if !is_new || found.contains_key(&text(&disk.path)) {
+                continue;
+            }
+            let position = candidates.iter().position(|candidate| match rule {
+                MatchBy::Path => candidate.path == recorded[index],
+                MatchBy::Name => has_name(state, candidate.path, &record.disks[index].name),
+                MatchBy::Slot => candidate.slot == Some(disk.slot_at(index)),
+            });
+            if let Some(position) = position {
+                found.insert(text(&disk.path), text(candidates.remove(position).path));
             }
         }
     }
     found
 }
 
+/// An existing disk whose name a restored disk could take over.
+struct Candidate<'a> {
+    path: &'a Path,
+    /// `None` if no VM has the disk.
+    slot: Option<usize>,
+}
+
+/// What a candidate must have in common with the disk that was backed up.
+#[derive(Clone, Copy)]
+enum MatchBy {
+    Path,
+    Name,
+    Slot,
+}
+
+/// Whether the file is a disk that no VM uses once the VM `old` has the disks `new`.
+fn may_lose_its_name(state: &State, path: &Path, old: Option<&Vm>, new: &[DiskSpec]) -> bool {
+    let is_shared = state.users_of(&text(path)).any(|vm| old.is_none_or(|old| old.id != vm.id));
+    let is_kept = new.iter().any(|disk| disk.path == path);
+    state.version >= version::BY_ID && is_disk(state, path) && !is_shared && !is_kept
+}
+
+fn is_disk(state: &State, path: &Path) -> bool {
+    state.volume_at(path).is_some_and(|volume| volume.kind == VolumeKind::Disk)
+}
+
+fn has_name(state: &State, path: &Path, name: &str) -> bool {
+    state.volume_at(path).is_some_and(|volume| volume.name == name)
+}
+
 /// The disk that an earlier restore has given this one's name, or else this one.
 fn successor<'a>(state: &'a State, path: &'a Path, name: &str) -> &'a Path {
-    let was_replaced =
-        state.volume_at(path).is_some_and(|it| it.name.starts_with(&format!("{name}-replaced")));
-    state
-        .find_volume(VolumeKind::Disk, name)
-        .filter(|_| was_replaced)
-        .map_or(path, |it| Path::new(it.0))
+    if let Some(volume) = state.volume_at(path)
+        && volume.name.starts_with(&format!("{name}-replaced"))
+        && let Some((heir, _)) = state.find_volume(VolumeKind::Disk, name)
+    {
+        return Path::new(heir);
+    }
+    path
 }
 
 fn text(path: &Path) -> String {

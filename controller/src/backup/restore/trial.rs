@@ -100,11 +100,11 @@ async fn boot_backup(
             notes,
             ..<_>::default()
         }),
-        (Err(status), Ok(())) => {
+        (Err(error), Ok(())) => {
             if task.recall::<String>(RECORDED_STEP).is_some() {
                 task.mark_reported();
             }
-            Err(status)
+            Err(error)
         }
         (outcome, Err(left)) => {
             let outcome =
@@ -147,7 +147,7 @@ impl Trial<'_> {
             self.restore(notes).await?;
         }
         let run = async {
-            start_restored(&self.task.controller, &self.own, (self.id, &self.name), self.task)
+            start_restored(&self.task.controller, &self.own, self.id, &self.name, self.task)
                 .await?;
             self.await_agent(wait_s).await
         };
@@ -199,7 +199,7 @@ impl Trial<'_> {
             ..<_>::default()
         };
         let mut restore =
-            draft_restore(controller, (access, request, backup.clone()), &record, task)?;
+            draft_restore(controller, access, request, backup.clone(), &record, task)?;
         let mut definition =
             Definition::of(&controller.state(), &restore.vm).for_purpose(Purpose::Test);
         definition.description =
@@ -335,11 +335,11 @@ impl Trial<'_> {
         let error = match outcome {
             Err(cancelled) if self.task.has_given_up() => return Err(cancelled),
             Err(failure) => {
-                if let Some(status) = self.inconclusive(&failure) {
+                if let Some(error) = self.inconclusive(&failure) {
                     // Otherwise a new leader would find the VM stopped by the clean-up, and blame the guest.
-                    let step = Step::new(INCONCLUSIVE_STEP, &status.message().to_owned());
+                    let step = Step::new(INCONCLUSIVE_STEP, &error.message().to_owned());
                     self.task.note(step).await?;
-                    return Err(status);
+                    return Err(error);
                 }
                 Some(failure.message().to_owned())
             }

@@ -50,8 +50,8 @@ async fn back_up(
     require_catalog(controller)?;
     let plan = backup_plan(controller, &requester.scope, &request, task)?;
     let step = format!("backing up {}", request.vms.join(", "));
-    (request.repository, request.vms) =
-        (plan.access.name.clone(), plan.vms.iter().map(ToString::to_string).collect());
+    request.repository.clone_from(&plan.access.name);
+    request.vms = plan.vms.iter().map(ToString::to_string).collect();
     let begin = plan.begin(&controller.state(), request.encode_to_vec());
     task.begin_with_step(begin, step).await?;
     Ok(with_names(controller, create::run(task, &plan).await?))
@@ -74,7 +74,9 @@ fn backup_plan(
     for name in &request.vms {
         let vm = find_vm(controller, scope, name)?;
         create::check_whole(&vm)?;
-        vms.extend((!vms.contains(&vm.id)).then_some(vm.id));
+        if !vms.contains(&vm.id) {
+            vms.push(vm.id);
+        }
     }
     let settings =
         v1::BackupJob { no_freeze, require_freeze, compare, bytes_per_s, ..Default::default() };
@@ -95,15 +97,15 @@ pub(super) async fn cancel_backup(
     match running.id() {
         TaskId(0) => running.stop(&requester.by),
         task => {
-            drop(commit(controller, Change::CancelTask { task, by: requester.by.clone() }).await?)
+            commit(controller, Change::CancelTask { task, by: requester.by.clone() }).await?;
         }
     }
-    let _cancelled_or_done =
-        tokio::time::timeout(CANCEL_WAIT_MAX, running.ended()).await.map_err(|_| {
-            Error::refused(format!(
-                "the backup of VM {name} is already being committed; see `bell backup status`"
-            ))
-        })?;
+    let Ok(_cancelled_or_done) = tokio::time::timeout(CANCEL_WAIT_MAX, running.ended()).await
+    else {
+        return Err(Error::refused(format!(
+            "the backup of VM {name} is already being committed; see `bell backup status`"
+        )));
+    };
     Ok(v1::Done {})
 }
 
@@ -115,7 +117,9 @@ pub(super) async fn get_backup_status(
     run_listing(controller, &requester.scope, &COMPLETE_LISTS, |controller, scope| {
         let mut vms = Vec::new();
         scan(controller, scope, |state, chunk| {
-            vms.extend(chunk.iter().map(|vm| vm_backup_status(controller, state, vm)))
+            for vm in chunk {
+                vms.push(vm_backup_status(controller, state, vm));
+            }
         });
         vms.sort_by(|a: &v1::VmBackupStatus, b| a.vm.cmp(&b.vm));
         v1::BackupStatus { vms }
@@ -130,26 +134,40 @@ fn backup_of(controller: &Controller, vm: VmId) -> Option<Arc<Task>> {
 }
 
 fn vm_backup_status(controller: &Controller, state: &State, vm: &Vm) -> v1::VmBackupStatus {
-    let (last, profile) = (vm.last_backup(), &vm.profile);
-    let policies = state.backups.policies.iter().filter(|(_, it)| it.settings.covers(vm));
-    let backup = backup_of(controller, vm.id).map(|it| it.progress.latest());
-    let restore = profile.restoring.as_ref().map(|mark| restore_progress(controller, vm, mark));
-    let status = health::of_vm(controller, state, vm);
-    v1::VmBackupStatus {
-        state: status.as_str().into(),
-        problem: if status.is_ready() { "" } else { status.detail() }.into(),
-        last_test_ms: profile.restore_test.as_ref().map_or(0, |it| it.at),
-        last_test_error: profile.restore_test.clone().and_then(|it| it.error).unwrap_or_default(),
+    let profile = &vm.profile;
+    let mut status = v1::VmBackupStatus {
         vm: vm.spec.name.clone(),
-        last_at_ms: last.map_or(0, |(_, backup)| backup.at),
-        repository: last.map(|(name, _)| name.clone()).unwrap_or_default(),
-        consistency: last.map(|(_, it)| it.consistency.clone()).unwrap_or_default(),
         last_error: profile.backup_error.clone().unwrap_or_default(),
-        policies: policies.map(|(name, _)| name.clone()).collect(),
-        running: backup
-            .or(restore)
-            .map(|it| Reply::from_message(it.message(Operation::Backup, false))),
+        ..Default::default()
+    };
+    let report = if let Some(backup) = backup_of(controller, vm.id) {
+        Some(backup.progress.latest())
+    } else {
+        profile.restoring.as_ref().map(|mark| restore_progress(controller, vm, mark))
+    };
+    if let Some(report) = report {
+        status.running = Some(Reply::from_message(report.message(Operation::Backup, false)));
     }
+    let readiness = health::of_vm(controller, state, vm);
+    status.state = readiness.as_str().into();
+    if !readiness.is_ready() {
+        status.problem = readiness.detail().into();
+    }
+    if let Some(test) = &profile.restore_test {
+        status.last_test_ms = test.at;
+        status.last_test_error = test.error.clone().unwrap_or_default();
+    }
+    if let Some((repository, last)) = vm.last_backup() {
+        status.last_at_ms = last.at;
+        status.repository.clone_from(repository);
+        status.consistency.clone_from(&last.consistency);
+    }
+    for (name, policy) in &state.backups.policies {
+        if policy.settings.covers(vm) {
+            status.policies.push(name.clone());
+        }
+    }
+    status
 }
 
 /// How far an instant restore is, or what it waits for.

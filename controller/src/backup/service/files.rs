@@ -26,7 +26,7 @@ const IDLE_MAX: Duration = Duration::from_secs(120);
 struct Browsers {
     slots: Arc<Semaphore>,
     /// The oldest first.
-    idle: Mutex<Vec<(Instant, Browser)>>,
+    idle: Mutex<Vec<IdleBrowser>>,
 }
 
 impl Default for Browsers {
@@ -35,16 +35,28 @@ impl Default for Browsers {
     }
 }
 
+struct IdleBrowser {
+    since: Instant,
+    browser: Browser,
+}
+
+#[derive(PartialEq, Eq)]
+struct BackupKey {
+    repository_id: String,
+    backup_id: String,
+}
+
 struct Browser {
-    /// The IDs of the repository and of the backup.
-    backup: (String, String),
+    backup: BackupKey,
     mover: Mover,
     _slot: OwnedSemaphorePermit,
 }
 
 impl Browsers {
-    fn take(&self, backup: &(String, String)) -> Option<Browser> {
-        self.idle.lock().extract_if(.., |(_, it)| it.backup == *backup).next().map(|(_, it)| it)
+    fn take(&self, backup: &BackupKey) -> Option<Browser> {
+        let mut idle = self.idle.lock();
+        let position = idle.iter().position(|it| it.browser.backup == *backup)?;
+        Some(idle.remove(position).browser)
     }
 
     fn slot(&self) -> Result<OwnedSemaphorePermit, Error> {
@@ -89,18 +101,14 @@ impl Reading {
 
     fn keep_browser(&mut self) {
         let controller = Arc::clone(&self.controller);
-        controller
-            .part::<Browsers>()
-            .idle
-            .lock()
-            .extend(self.browser.take().map(|it| (Instant::now(), it)));
+        if let Some(browser) = self.browser.take() {
+            let mut idle = controller.part::<Browsers>().idle.lock();
+            idle.push(IdleBrowser { since: Instant::now(), browser });
+        }
         tokio::spawn(async move {
             sleep(IDLE_MAX).await;
-            controller
-                .part::<Browsers>()
-                .idle
-                .lock()
-                .retain(|(since, _)| since.elapsed() < IDLE_MAX);
+            let mut idle = controller.part::<Browsers>().idle.lock();
+            idle.retain(|it| it.since.elapsed() < IDLE_MAX);
         });
     }
 }
@@ -149,10 +157,11 @@ async fn browse(
     backup::require_recovery(controller)?;
     let access = Access::to(controller, &choice.repository)?;
     let (_, opened) = repository::open(controller, &access, choice, false).await?;
-    let (id, browsers) = (opened.backup.unwrap_or_default().id, controller.part::<Browsers>());
+    let id = opened.backup.unwrap_or_default().id;
+    let browsers = controller.part::<Browsers>();
     let _pin = controller.part::<Activity>().pin(&access.name, &id);
     let mut reading = Reading { controller: Arc::clone(controller), browser: None, _pin };
-    let backup = (access.repository.id.clone(), id.clone());
+    let backup = BackupKey { repository_id: access.repository.id.clone(), backup_id: id.clone() };
     if let Some(kept) = browsers.take(&backup) {
         match reading.ask(kept, kind(request.clone())).await {
             // It may have been lost, or have credentials that were revoked since.
@@ -162,7 +171,8 @@ async fn browse(
             first => return Ok((reading, first?, opened.notes)),
         }
     }
-    let (_slot, choice) = (browsers.slot()?, Some(v1::BackupChoice { id, ..Default::default() }));
+    let _slot = browsers.slot()?;
+    let choice = Some(v1::BackupChoice { id, ..Default::default() });
     let mover = Mover::anywhere(controller, &access, Job::Browse(v1::BrowseJob { choice })).await?;
     let first = reading.ask(Browser { backup, mover, _slot }, kind(request)).await?;
     Ok((reading, first, opened.notes))

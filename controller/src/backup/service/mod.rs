@@ -83,6 +83,8 @@ serve_scoped! {
 /// Adds the present names of the VMs to a result.
 pub fn with_names(controller: &Controller, mut result: v1::BackupProgress) -> v1::BackupProgress {
     let state = controller.state();
-    result.backups.iter_mut().for_each(|backup| choice::describe(&state, backup));
+    for backup in &mut result.backups {
+        choice::describe(&state, backup);
+    }
     result
 }

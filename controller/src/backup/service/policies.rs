@@ -26,16 +26,19 @@ pub(super) async fn set_backup_policy(
     wanted: v1::BackupPolicy,
 ) -> Result<v1::BackupPolicy, Error> {
     require_catalog(controller)?;
-    let (zone, now) = (schedule::time_zone(&wanted.time_zone)?, wall_ms());
+    let zone = schedule::time_zone(&wanted.time_zone)?;
+    let now = wall_ms();
     schedule::check(&wanted.schedule, &zone, now)?;
-    for it in
-        [&wanted.verify_schedule, &wanted.test_schedule].into_iter().filter(|it| !it.is_empty())
-    {
-        schedule::check(it, &zone, now)?;
+    for optional in [&wanted.verify_schedule, &wanted.test_schedule] {
+        if !optional.is_empty() {
+            schedule::check(optional, &zone, now)?;
+        }
     }
-    let copy =
-        SecondCopy { repository: wanted.copy_to, keep: repository::retention(wanted.copy_keep) };
-    if copy.repository.is_empty() && copy.keep != Retention::default() {
+    let copy_keep = repository::retention(wanted.copy_keep);
+    let mut copy = None;
+    if !wanted.copy_to.is_empty() {
+        copy = Some(SecondCopy { repository: wanted.copy_to, keep: copy_keep });
+    } else if copy_keep != Retention::default() {
         return Err(Error::invalid("a retention for copies needs a repository to copy to"));
     }
     let (vm_ids, vms) = policy_vms(controller, &requester.scope, &wanted.name, wanted.vms)?;
@@ -51,7 +54,7 @@ pub(super) async fn set_backup_policy(
         verify_schedule: wanted.verify_schedule,
         together: wanted.together,
         no_freeze: wanted.no_freeze,
-        copy: Some(copy).filter(|it| !it.repository.is_empty()),
+        copy,
         test_schedule: wanted.test_schedule,
         test_wait_s: wanted.test_wait_s,
     };
@@ -62,8 +65,9 @@ pub(super) async fn set_backup_policy(
     backup::change(controller, BackupChange::SetPolicy { name: name.clone(), settings, now })
         .await?;
     let state = controller.state();
-    let deleted = || Error::aborted(format!("backup policy {name} was deleted meanwhile"));
-    let policy = state.backups.policies.get(&name).ok_or_else(deleted)?;
+    let Some(policy) = state.backups.policies.get(&name) else {
+        return Err(Error::aborted(format!("backup policy {name} was deleted meanwhile")));
+    };
     let covered = policy.settings.covered_vms(&state);
     Ok(view(&state, &name, policy, covered.iter().map(|vm| vm.spec.name.clone()).collect()))
 }
@@ -80,14 +84,15 @@ fn policy_vms(
     let state = controller.state();
     let old = state.backups.policies.get(policy).map(|it| it.settings.clone()).unwrap_or_default();
     let (ids, rest) = state.resolve_vms(typed, &old.vm_ids);
-    let name = |word: String| {
+    let mut names = BTreeSet::new();
+    for word in rest {
         if old.vms.contains(&word) {
-            Ok(word)
+            names.insert(word);
         } else {
-            find_vm(controller, scope, &word).map(|vm| vm.spec.base.name)
+            names.insert(find_vm(controller, scope, &word)?.spec.base.name);
         }
-    };
-    Ok((ids, rest.into_iter().map(name).collect::<Result<_, _>>()?))
+    }
+    Ok((ids, names))
 }
 
 pub(super) async fn list_backup_policies(
@@ -97,11 +102,12 @@ pub(super) async fn list_backup_policies(
 ) -> Result<v1::ListBackupPoliciesReply, Error> {
     run_listing(controller, &requester.scope, &COMPLETE_LISTS, |controller, scope| {
         let all = controller.state().backups.policies.clone();
-        let policies = all.iter().map(|(name, policy)| {
+        let mut policies = Vec::new();
+        for (name, policy) in &all {
             let covered = covered_by(controller, scope, policy);
-            view(&controller.state(), name, policy, covered)
-        });
-        v1::ListBackupPoliciesReply { policies: policies.collect() }
+            policies.push(view(&controller.state(), name, policy, covered));
+        }
+        v1::ListBackupPoliciesReply { policies }
     })
     .await
 }
@@ -110,8 +116,11 @@ pub(super) async fn list_backup_policies(
 fn covered_by(controller: &Controller, scope: &Scope, policy: &Policy) -> Vec<String> {
     let mut names = Vec::<String>::new();
     scan(controller, scope, |_, chunk| {
-        let covered = chunk.iter().filter(|vm| policy.settings.covers(vm));
-        names.extend(covered.map(|vm| vm.spec.name.clone()));
+        for vm in chunk {
+            if policy.settings.covers(vm) {
+                names.push(vm.spec.name.clone());
+            }
+        }
     });
     names.sort_unstable();
     names

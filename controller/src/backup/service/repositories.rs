@@ -74,12 +74,12 @@ pub async fn add_repository(
     }
     let checks =
         join_all(others.iter().map(|node| open_repository(controller, node, &access, false)));
-    if let Some(status) = checks.await.into_iter().find_map(Result::err) {
+    if let Some(error) = checks.await.into_iter().find_map(Result::err) {
         return Err(Error::refused(format!(
             "{} opened the repository, but another node cannot: {}; every node must reach it, and a \
              directory must be on shared storage, at the same path",
             first.name,
-            status.message()
+            error.message()
         )));
     }
     let Access { name, repository } = access;
