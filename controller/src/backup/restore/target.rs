@@ -100,7 +100,7 @@ struct Candidate<'a> {
     slot: Option<usize>,
 }
 
-/// What a candidate must have in common with the disk that was backed up.
+/// The property that a candidate must share with the disk that was backed up.
 #[derive(Clone, Copy)]
 enum MatchBy {
     Path,

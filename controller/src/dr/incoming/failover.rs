@@ -24,7 +24,7 @@ use crate::tasks::{Step, Task};
 /// The step in which this site becomes the replication's owner. It stores a [`Taken`].
 const TAKEN_STEP: &str = "take the ownership";
 
-/// What remains of a failover once the ownership is decided.
+/// A failover whose ownership is decided, and that may still wait for its VMs.
 struct Taken {
     /// The recovery report so far.
     report: v1::RecoveryReport,

@@ -35,7 +35,7 @@ const ANSWERS_MAX: usize = 8;
 
 type Frames = crate::base::rpc::Incoming<v1::ReplicaFrame>;
 
-/// What the owner sends on an open stream.
+/// The owner's half of an open stream.
 struct Source {
     frames: Frames,
     /// Whether its data movers can also send pages straight to the receiver.

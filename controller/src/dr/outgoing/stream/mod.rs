@@ -86,7 +86,7 @@ struct PendingCommit {
     committed: oneshot::Sender<()>,
 }
 
-/// What the other site returns for a stream that it accepts.
+/// The other site's answer to a stream that it accepts.
 struct Opened {
     replies: Incoming<v1::ReplicaFrame>,
     /// The state of each file in the replica, from which the first point continues.
