@@ -25,6 +25,7 @@ use bellwether_proto::v1::host_screens_server::HostScreensServer;
 use bellwether_proto::v1::host_standbys_server::HostStandbysServer;
 use bellwether_proto::v1::host_usage_server::HostUsageServer;
 use bellwether_proto::v1::member_diagnostics_server::MemberDiagnosticsServer;
+use bellwether_types::vm::settings::Setting;
 use bellwether_types::{BootId, NodeId, capability};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
@@ -217,6 +218,7 @@ fn own_capabilities(config: &AgentConfig) -> Vec<String> {
         capability::SAFEGUARDS,
     ];
     let mut capabilities = Vec::from(always.map(String::from));
+    capabilities.extend(Setting::named().map(Setting::agent_capability));
     capabilities.extend(config.owner_fencing.then(|| capability::OWNER_FENCING.into()));
     let has_networks = config.manage_networks && networks::is_supported();
     if has_networks {

@@ -48,7 +48,7 @@ pub async fn capabilities(vmm: &Path) -> Vec<String> {
         Err(NoAnswer::Refused(_)) => Vec::new(),
         // The query failed. Assume the capabilities of this release, since the VMM is packaged with the agent. An empty
         // list would keep VMs from migrating to this node.
-        Err(NoAnswer::Failed(_)) => capability::OF_VMM.iter().map(|&name| name.into()).collect(),
+        Err(NoAnswer::Failed(_)) => capability::of_vmm(),
     }
 }
 

@@ -17,6 +17,7 @@ use crate::v1;
 mod extensions;
 mod first_release;
 mod hardware;
+mod settings;
 mod standby;
 
 pub use extensions::machine_revision;

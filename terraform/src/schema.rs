@@ -35,6 +35,7 @@ pub enum Mode {
     Output,
 }
 
+#[derive(Clone, Copy)]
 pub struct Attribute(pub &'static str, pub Type, pub Mode);
 
 const NESTING_SINGLE: i32 = 1;

@@ -1,6 +1,9 @@
 //! `bellwether_vm`. The cluster compares and changes the VM.
 
+use std::sync::LazyLock;
+
 use anyhow::{Result, ensure};
+use bellwether_types::vm::settings::{self, Effect, Setting, Shape, table};
 use serde_json::{Value, json};
 
 use crate::api::{Api, escape, unless_missing};
@@ -35,7 +38,8 @@ const CLOUD_INIT: &[Attribute] = &[
     Attribute("gateway", Text, Unread),
     Attribute("dns", List, Unread),
 ];
-const ATTRIBUTES: &[Attribute] = &[
+/// The attributes that have a field in the API's definition, and those of the provider itself.
+const FIELDS: &[Attribute] = &[
     Attribute("id", Text, Output),
     Attribute("name", Text, Required),
     Attribute("state", Word("running stopped paused saved"), Chosen),
@@ -70,11 +74,68 @@ const ATTRIBUTES: &[Attribute] = &[
     Attribute("addresses", List, Output),
 ];
 
+static ATTRIBUTES: LazyLock<Vec<Attribute>> = LazyLock::new(|| {
+    let mut all = FIELDS.to_vec();
+    for setting in other_settings() {
+        let kind = match setting.kind.shape {
+            Shape::Number => Number,
+            Shape::Switch => Flag,
+            _ => Text,
+        };
+        let mode = if setting.effect == Effect::Creation { Unread } else { Chosen };
+        all.push(Attribute(setting.name, kind, mode));
+    }
+    all
+});
+
 pub struct Vm;
+
+/// The settings that a definition has in its map `settings`. Each is an attribute too.
+fn other_settings() -> impl Iterator<Item = &'static Setting> {
+    table::ALL.iter().copied().filter(|it| FIELDS.iter().all(|field| field.0 != it.name))
+}
+
+/// An attribute's value, as the map `settings` has it.
+fn setting_text(value: &Value) -> String {
+    match value {
+        Value::Bool(true) => "on".into(),
+        Value::Bool(false) => "off".into(),
+        Value::String(text) => text.clone(),
+        other => other.to_string(),
+    }
+}
+
+/// Moves the attributes without a field into the map `settings`. Release 0.3 refuses that map, even if it is empty.
+fn gather_settings(definition: &mut Value) {
+    for setting in other_settings() {
+        if let Some(value) = definition.as_object_mut().and_then(|it| it.remove(setting.name)) {
+            definition["settings"][setting.name] = setting_text(&value).into();
+        }
+    }
+}
+
+/// Makes attributes of the map `settings`. A value keeps its spelling in `known` if both mean the same.
+fn spread_settings(definition: &mut Value, known: &Value) {
+    let texts = definition["settings"].take();
+    for setting in other_settings() {
+        let Some(text) = texts[setting.name].as_str() else { continue };
+        let (value, old) = (setting.read(text), &known[setting.name]);
+        let is_same = !old.is_null() && setting.read(&setting_text(old)) == value;
+        definition[setting.name] = match value {
+            _ if is_same => old.clone(),
+            Ok(settings::Value::Number(number)) if setting.kind.shape == Shape::Number => {
+                number.into()
+            }
+            Ok(settings::Value::Switch(is_on)) => is_on.into(),
+            _ => text.into(),
+        };
+    }
+}
 
 /// The request for the planned changes. The cluster leaves the attributes alone that it lacks.
 fn request(id: &Value, wanted: &Wanted<'_>) -> Value {
     let mut definition = wanted.changes.clone();
+    gather_settings(&mut definition);
     // This is what encrypts a plain disk that is attached.
     if wanted.is_changed("disks")
         && wanted.is_configured("encrypt")
@@ -110,7 +171,7 @@ fn feasible_plan(api: &Api, request: &Value) -> Result<Value> {
 
 /// Says what happens to each disk and NIC. Terraform shows a list by positions, which hides that.
 fn review_devices(api: &Api, prior: &Value, config: &Value, notes: &mut Notes) -> Result<()> {
-    let wanted = Wanted::new(ATTRIBUTES, prior, config, config);
+    let wanted = Wanted::new(&ATTRIBUTES, prior, config, config);
     let (mut definition, mut clear) = (json!({}), Vec::new());
     for key in ["disks", "nics", "encrypt"] {
         if wanted.is_changed(key) && is_known(&config[key]) {
@@ -129,7 +190,7 @@ fn review_devices(api: &Api, prior: &Value, config: &Value, notes: &mut Notes) -
 
 impl Kind for Vm {
     fn attributes(&self) -> &'static [Attribute] {
-        ATTRIBUTES
+        &ATTRIBUTES
     }
 
     fn fixed(&self, prior: &Value, next: &Value) -> &'static [&'static str] {
@@ -166,6 +227,7 @@ impl Kind for Vm {
             for key in ["id", "disk_paths", "addresses"] {
                 plan["current"][key] = plan[key].take();
             }
+            spread_settings(&mut plan["current"], known);
             plan["current"].take()
         }))
     }
@@ -256,5 +318,36 @@ impl Kind for Vm {
         let disks = Vec::from_iter(doomed(state).map(|it| it.1));
         let body = json!({ "vm": state["id"], "definition": { "state": "absent" }, "force": state["force_stop"], "delete_disks": disks });
         api.send("POST", "/definitions/apply", &body)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_setting_is_an_attribute_that_reaches_the_cluster_and_returns() {
+        for setting in table::ALL {
+            let attributes = ATTRIBUTES.iter().filter(|it| it.0 == setting.name);
+            assert_eq!(attributes.count(), 1, "{setting:?}");
+        }
+        for setting in other_settings() {
+            let mut state = json!({ "settings": { setting.name: setting.example } });
+            spread_settings(&mut state, &Value::Null);
+            let wanted = Wanted::new(&ATTRIBUTES, &Value::Null, &state, &state);
+            let sent = request(&Value::Null, &wanted)["definition"].take();
+            let value = setting.read(text(&sent["settings"][setting.name]));
+            assert_eq!(value, setting.parse(setting.example), "{setting:?}");
+            assert!(sent[setting.name].is_null(), "{setting:?}");
+        }
+    }
+
+    #[test]
+    fn another_spelling_of_a_value_is_no_change() {
+        for (known, expected) in [("1m", "1m"), ("2m", "60s")] {
+            let mut state = json!({ "settings": { "heartbeat_restart": "60s" } });
+            spread_settings(&mut state, &json!({ "heartbeat_restart": known }));
+            assert_eq!(state["heartbeat_restart"], expected);
+        }
     }
 }

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use bellwether_proto::v1;
 use bellwether_types::encryption::is_encrypted;
 use bellwether_types::text::{escape, shorten};
+use bellwether_types::vm::settings::Setting;
 use bellwether_types::{Mac, VmId};
 
 use super::measures::mebibytes;
@@ -182,6 +183,11 @@ fn hardware(sheet: &mut Sheet, vm: &v1::Vm, spec: &v1::VmSpec) {
     );
     if let Some(hardware) = &spec.hardware {
         pc_hardware(sheet, hardware, spec);
+    }
+    for (name, text) in &spec.settings {
+        // The cluster may be of a later release, and have more settings.
+        let title = Setting::find(name).map_or_else(|_| escape(name), Setting::title);
+        sheet.add(&title, text.clone());
     }
 }
 

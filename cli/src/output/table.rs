@@ -46,7 +46,7 @@ impl Table {
 
 /// Labelled values, one per line. Empty values are omitted.
 pub struct Sheet {
-    lines: Vec<(&'static str, String)>,
+    lines: Vec<(String, String)>,
 }
 
 impl Sheet {
@@ -54,10 +54,10 @@ impl Sheet {
         Self { lines: Vec::new() }
     }
 
-    pub fn add(&mut self, name: &'static str, value: impl Into<String>) -> &mut Self {
+    pub fn add(&mut self, name: &str, value: impl Into<String>) -> &mut Self {
         let value = value.into();
         if !value.is_empty() {
-            self.lines.push((name, escape(&value)));
+            self.lines.push((name.to_owned(), escape(&value)));
         }
         self
     }

@@ -16,16 +16,6 @@ pub fn os(word: &str) -> Result<Os, String> {
     one_of(Os::from_word(word), word, "windows, linux or other")
 }
 
-/// A number of vCPUs; `none` gives 0.
-pub fn max_vcpus(word: &str) -> Result<u32, String> {
-    if word == "none" { Ok(0) } else { one_of(word.parse().ok(), word, "a number or none") }
-}
-
-/// A memory size in MiB; `none` gives 0.
-pub fn max_memory(word: &str) -> Result<u64, String> {
-    if word == "none" { Ok(0) } else { super::memory_mib(word) }
-}
-
 pub fn firmware(word: &str) -> Result<Firmware, String> {
     one_of(Firmware::from_word(word), word, "bios or uefi")
 }
@@ -47,6 +37,12 @@ pub fn disk_bus(word: &str) -> Result<DiskBus, String> {
 /// The boot devices in order. An empty list means the default order.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct BootOrder(pub Vec<BootDevice>);
+
+impl BootOrder {
+    pub fn message(&self) -> v1::BootOrder {
+        v1::BootOrder { devices: self.0.iter().map(ToString::to_string).collect() }
+    }
+}
 
 /// A boot order from `cdrom,disk` or `default`.
 pub fn boot_order(text: &str) -> Result<BootOrder, String> {

@@ -8,10 +8,9 @@ mod hardware;
 use std::time::Duration;
 
 use bellwether_types::network::Cidr;
-pub use bellwether_types::size::{bytes_per_s, mib_per_s};
-use bellwether_types::size::{parse_mib, split_unit};
+pub use bellwether_types::size::{bytes_per_s, mib_per_s, parse_memory_mib as memory_mib};
 use bellwether_types::text::excerpt;
-use bellwether_types::{Arbiter, CpuModel, Failback, LinkState, PreCopy, RestartPolicy, Strength};
+use bellwether_types::{LinkState, Strength};
 
 pub use self::backup::{backup_id, first_instant_ms, instant_ms, time_zone};
 pub use self::devices::{
@@ -20,22 +19,13 @@ pub use self::devices::{
 };
 pub use self::dr::{bytes_or_none, mapping, seconds, seconds_or_off};
 pub use self::hardware::{
-    BootOrder, boot_order, cdrom, disk_bus, display, firmware, machine, max_memory, max_vcpus,
-    nic_model, os,
+    BootOrder, boot_order, cdrom, disk_bus, display, firmware, machine, nic_model, os,
 };
 
 /// The length limit for names. It is that of a host name; the cluster's own names have lower limits.
 const NAME_BYTES_MAX: usize = 253;
 /// The largest disk size that may be written as a plain number of MiB, without a unit: 1 TiB.
 const PLAIN_DISK_MIB_MAX: u64 = 1 << 20;
-
-/// Guest memory in MiB from `256M`, `1.5G`, `1200MiB` or a plain number of MiB; never 0.
-pub fn memory_mib(text: &str) -> Result<u64, String> {
-    match parse_mib(text)? {
-        0 => Err("the size must be greater than 0".into()),
-        mib => Ok(mib),
-    }
-}
 
 /// The size of a disk in MiB, written like that of memory.
 ///
@@ -53,33 +43,9 @@ pub fn disk_mib(text: &str) -> Result<u64, String> {
     }
 }
 
-/// A balloon target in MiB: a size, or `all`, which is returned as 0.
-pub fn memory_target(text: &str) -> Result<u64, String> {
-    if text == "all" { Ok(0) } else { memory_mib(text) }
-}
-
 /// A duration from `500ms`, `30s`, `10m`, `1h`, `2d`.
 pub fn duration(text: &str) -> Result<Duration, String> {
-    let bad = || {
-        format!("`{}` is not a duration; write it like 500ms, 30s, 10m, 1h or 7d", excerpt(text))
-    };
-    let (number, unit) = split_unit(text);
-    let number: u64 = number.parse().map_err(|_| bad())?;
-    let millis: u64 = match unit {
-        "" if number == 0 => 0,
-        "ms" => 1,
-        "s" => 1000,
-        "m" | "min" => 60_000,
-        "h" => 3_600_000,
-        "d" => 86_400_000,
-        _ => return Err(bad()),
-    };
-    match number.checked_mul(millis) {
-        Some(0) => Err(format!("`{}`: the duration must be greater than 0", excerpt(text))),
-        // Limit it to ten years, so that clock arithmetic cannot overflow.
-        Some(total) if total <= 3650 * 86_400_000 => Ok(Duration::from_millis(total)),
-        _ => Err(format!("`{}` is too long; the maximum is 3650d", excerpt(text))),
-    }
+    bellwether_types::duration::parse(text).map_err(|error| error.to_string())
 }
 
 /// The size of a disk in bytes, written as for [`disk_mib`].
@@ -128,53 +94,8 @@ pub fn key_value(text: &str) -> Result<(String, String), String> {
     }
 }
 
-/// A heartbeat timeout in seconds: a duration, or `off`, which is returned as 0.
-pub fn heartbeat_s(text: &str) -> Result<u32, String> {
-    if text == "off" {
-        return Ok(0);
-    }
-    duration(text).map_err(|error| format!("{error}; `off` disables the restart"))?;
-    whole_seconds(text)
-}
-
-pub fn fault_tolerance(text: &str) -> Result<String, String> {
-    match text {
-        "off" | "slow-down" | "drop" => Ok(text.to_owned()),
-        _ => Err(format!("fault_tolerance is `{}`; use off, slow-down or drop", excerpt(text))),
-    }
-}
-
 pub fn whole_seconds(text: &str) -> Result<u32, String> {
-    if matches!(text, "0" | "0s") {
-        return Ok(0);
-    }
-    let time = duration(text)?;
-    let whole = u32::try_from(time.as_secs()).ok().filter(|_| time.subsec_millis() == 0);
-    whole.ok_or_else(|| format!("`{}` is not a whole number of seconds", excerpt(text)))
-}
-
-/// A CPU weight, or `default`, which is returned as 0. The cluster checks the range.
-pub fn cpu_weight(text: &str) -> Result<u32, String> {
-    if text == "default" {
-        return Ok(0);
-    }
-    text.parse().ok().filter(|weight| *weight > 0).ok_or_else(|| {
-        format!("`{}` is not a CPU weight; use 1 to 10000, or default", excerpt(text))
-    })
-}
-
-/// A CPU limit in percent, or `off`, which is returned as 0. A bare number is refused: it could mean CPUs.
-pub fn cpu_limit(text: &str) -> Result<u32, String> {
-    if text == "off" {
-        return Ok(0);
-    }
-    let percent = text.strip_suffix('%').and_then(|number| number.parse().ok());
-    percent.filter(|percent| *percent > 0).ok_or_else(|| {
-        let text = excerpt(text);
-        format!(
-            "`{text}` is not a CPU limit; use a percentage of one host CPU, such as 150%, or off"
-        )
-    })
+    bellwether_types::duration::parse_seconds(text).map_err(|error| error.to_string())
 }
 
 /// The address of a NIC, with its prefix length. Without that, the guest could not reach its neighbours.
@@ -184,55 +105,10 @@ pub fn interface_address(text: &str) -> Result<Cidr, String> {
     })
 }
 
-/// Parses the restart policy, which applies when a VM's node fails.
-pub fn restart_policy(word: &str) -> Result<RestartPolicy, String> {
-    match word {
-        "restart" => Ok(RestartPolicy::Restart),
-        "never" => Ok(RestartPolicy::Never),
-        _ => Err(format!("`{}` is not a restart policy; use restart or never", excerpt(word))),
-    }
-}
-
-/// The arbiter, which decides whether a VM keeps running when its node loses its lease.
-pub fn arbiter(word: &str) -> Result<Arbiter, String> {
-    Arbiter::from_word(word)
-        .ok_or_else(|| format!("`{}` is not an arbiter; use storage or lease", excerpt(word)))
-}
-
-/// A CPU model.
-pub fn cpu(word: &str) -> Result<CpuModel, String> {
-    CpuModel::from_word(word).ok_or_else(|| {
-        format!(
-            "`{}` is not a CPU model; use common, host, x86-64-v2, x86-64-v3 or x86-64-v4",
-            excerpt(word)
-        )
-    })
-}
-
 /// The link state of a NIC.
 pub fn link(word: &str) -> Result<LinkState, String> {
     LinkState::from_word(word)
         .ok_or_else(|| format!("`{}` is not a link state; use up or down", excerpt(word)))
-}
-
-/// Parses when a VM fails back to a preferred node.
-pub fn failback(word: &str) -> Result<Failback, String> {
-    Failback::from_word(word).ok_or_else(|| {
-        format!(
-            "`{}` is not a failback policy; use never, immediately, or UTC hours such as 22-6",
-            excerpt(word)
-        )
-    })
-}
-
-/// Parses the policy for a guest that dirties memory faster than it can be copied.
-pub fn pre_copy(word: &str) -> Result<PreCopy, String> {
-    PreCopy::from_word(word).ok_or_else(|| {
-        format!(
-            "`{}` is not a pre-copy policy; use finish, slow-down, give-up or never",
-            excerpt(word)
-        )
-    })
 }
 
 /// An anti-affinity group and its strength, from `web:hard` or `none`.
@@ -264,20 +140,6 @@ pub fn on_off(word: &str) -> Result<bool, String> {
         "on" => Ok(true),
         "off" => Ok(false),
         _ => Err("use on or off".to_owned()),
-    }
-}
-
-/// A number of restarts in a time, from `3/10m`, or `none`.
-pub fn restarts(text: &str) -> Result<(u32, Duration), String> {
-    if text == "none" {
-        return Ok((0, Duration::ZERO));
-    }
-    let bad =
-        || format!("`{}` is not a restart limit; write it like 3/10m, or none", excerpt(text));
-    let (times, period) = text.split_once('/').ok_or_else(bad)?;
-    match times.parse() {
-        Ok(0) | Err(_) => Err(bad()),
-        Ok(times) => Ok((times, duration(period)?)),
     }
 }
 
@@ -346,22 +208,14 @@ mod tests {
 
     #[test]
     fn rules_parse_from_their_short_forms() {
-        assert_eq!(restarts("3/10m"), Ok((3, Duration::from_secs(600))));
-        assert_eq!(restarts("none"), Ok((0, Duration::ZERO)));
         assert_eq!(apart("web:hard"), Ok(("web".into(), "hard".into())));
-        for bad in ["3", "0/10m", "x/10m", "3/10", "3/"] {
-            assert!(restarts(bad).is_err(), "{bad}");
-        }
         for bad in ["", "web", "web:", "web:firm", ":hard"] {
             assert!(apart(bad).is_err(), "{bad}");
         }
-        assert!(failback("25-3").unwrap_err().contains("22-6"));
     }
 
     #[test]
     fn values_that_would_silently_mean_something_else_are_refused() {
-        assert_eq!((heartbeat_s("2m"), heartbeat_s("off")), (Ok(120), Ok(0)));
-        assert!(heartbeat_s("500ms").unwrap_err().contains("whole number"));
         assert!(interface_address("192.0.2.10").unwrap_err().contains("prefix length"));
         assert_eq!(tag("a=b=c"), Ok(("a".into(), "b=c".into())));
         assert!(tag_filter("").is_err() && key("a=b").is_err() && key_value("a").is_err());

@@ -6,51 +6,41 @@ use std::path::{Path, PathBuf};
 
 use bellwether_input::{from_json, from_toml, has_extension, read_text};
 use bellwether_proto::v1;
-use bellwether_types::RestartPolicy;
 use bellwether_types::vm::{DiskBus, DiskSpec, NicSpec};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use super::hardware::HardwareEntry;
+use super::settings::{Section, Texts, WithSettings};
 use super::{invalid, word};
 use crate::args::{CloudInitArgs, StaticAddressArgs};
 use crate::exit::Failure;
 use crate::parse::{self, DiskArg, ManagedDisk, NicArg};
 
 /// The contents of a specification file.
+pub type SpecFile = WithSettings<SpecKeys>;
+
+impl Section for SpecKeys {
+    const IS_PC: bool = false;
+}
+
+/// The keys of a specification file that the table of settings does not have.
 #[derive(Deserialize, Default)]
 #[serde(deny_unknown_fields, default)]
-pub struct SpecFile {
+pub struct SpecKeys {
     pub name: Option<String>,
-    /// The memory size, written as on the command line.
+    /// Another key for `memory_mib`.
     pub memory: Option<NumberOrText>,
-    /// The memory size in MiB, as `bell vm show -o json` prints it. An alternative to `memory`.
-    pub memory_mib: Option<u64>,
-    /// The balloon target; 0 means all memory.
-    pub memory_target_mib: Option<u64>,
-    pub vcpus: Option<u32>,
-    pub kernel: Option<PathBuf>,
-    pub initrd: Option<PathBuf>,
-    pub cmdline: Option<String>,
     pub disks: Vec<DiskEntry>,
     /// The NICs. An empty list means no NIC, even for a VM that is created from an image.
     pub nics: Option<Vec<NicEntry>>,
     pub possible_owners: Vec<NumberOrText>,
-    pub priority: Option<u32>,
-    pub restart: Option<RestartPolicy>,
-    pub cpu: Option<String>,
     pub oem_strings: Vec<String>,
     pub preferred_owners: Option<Vec<NumberOrText>>,
-    pub failback: Option<String>,
     /// The anti-affinity groups, each mapped to `hard` or `soft`.
     pub anti_affinity: Option<BTreeMap<String, String>>,
     pub affinity: Option<BTreeMap<String, String>>,
     pub start_after: Option<Vec<String>>,
-    /// The limit on automatic restarts, as on the command line: `3/10m` means 3 in 10 minutes.
-    pub restarts: Option<String>,
-    pub arbiter: Option<String>,
-    pub pre_copy: Option<String>,
-    pub downtime_ms: Option<u32>,
     pub image: Option<String>,
     pub disk_size: Option<NumberOrText>,
     pub disk_bus: Option<String>,
@@ -58,28 +48,22 @@ pub struct SpecFile {
     pub cdrom2: Option<String>,
     pub os: Option<String>,
     pub machine_revision: u32,
-    pub max_vcpus: u32,
+    /// Another key for `max_memory_mib`.
     pub max_memory: Option<NumberOrText>,
-    pub max_memory_mib: u64,
-    pub clock_offset_minutes: i32,
+    /// The named settings, as `bell vm show -o json` prints them.
+    pub settings: Texts,
     /// `bell vm show -o json` prints these two. They mean nothing for a new VM.
     #[serde(rename = "added_memory_mib")]
     _added_memory_mib: u64,
     #[serde(rename = "keeps_firmware")]
     _keeps_firmware: bool,
-    pub fault_tolerance: Option<String>,
     pub monitor: MonitorEntry,
-    pub hardware: Option<HardwareEntry>,
+    pub hardware: Option<WithSettings<HardwareEntry>>,
     pub storage: Option<String>,
     pub encrypt: bool,
     pub pool: Option<String>,
     pub cloud_init: CloudInitEntry,
     pub tags: BTreeMap<String, String>,
-    pub description: Option<String>,
-    pub heartbeat_restart: Option<String>,
-    pub cpu_weight: Option<NumberOrText>,
-    /// The limit on the VM's CPU time, in percent of one host CPU. It is written as on the command line: `150%`.
-    pub cpu_limit: Option<NumberOrText>,
     /// The state that the VM should be in. Only `bell apply` uses it.
     pub state: Option<VmState>,
 }

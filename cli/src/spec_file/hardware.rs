@@ -2,13 +2,15 @@
 
 use bellwether_proto::{machine_revision, v1};
 use bellwether_types::DISKS_MAX;
+use bellwether_types::vm::settings::{Holder, Value, Values, table};
 use bellwether_types::vm::{
     DiskBus, DiskSpec, Firmware, Hardware, MachineName, MachineType, Os, Revision, SECOND_CD_SERIAL,
 };
 use serde::Deserialize;
 
-use super::file::NumberOrText;
-use super::{Draft, SpecFile, invalid, word};
+use super::file::SpecKeys;
+use super::settings::Section;
+use super::{Draft, invalid, word};
 use crate::args::CreateArgs;
 use crate::exit::Failure;
 use crate::parse;
@@ -18,18 +20,23 @@ use crate::parse;
 #[serde(deny_unknown_fields, default)]
 pub struct HardwareEntry {
     machine: Option<String>,
-    firmware: Option<String>,
-    display: Option<String>,
-    tpm: Option<bool>,
-    hyperv: Option<bool>,
-    secure_boot: Option<bool>,
     boot_order: Vec<String>,
 }
 
+impl Section for HardwareEntry {
+    const IS_PC: bool = true;
+}
+
 impl Draft {
-    /// Sets the hardware from the options, then the file, then the operating system. The devices must be there already.
-    pub(super) fn equip(&mut self, args: &CreateArgs, file: &mut SpecFile) -> Result<(), Failure> {
-        let (pc, entry) = (&args.pc, file.hardware.take().unwrap_or_default());
+    /// Sets the hardware from the options, then the file, then the operating system, and moves the specification's
+    /// settings out of `given`. The devices must be there already.
+    pub(super) fn equip(
+        &mut self,
+        args: &CreateArgs,
+        file: &mut SpecKeys,
+        given: &mut Values,
+    ) -> Result<(), Failure> {
+        let (pc, entry) = (&args.pc, file.hardware.take().unwrap_or_default().rest);
         let named = pc.machine.or(word(entry.machine.as_deref(), str::parse::<MachineName>)?);
         self.machine = named.map(|it| it.machine);
         let numbered = machine_revision(file.machine_revision).map_err(invalid)?;
@@ -40,34 +47,20 @@ impl Draft {
             ));
         }
         let preset = self.os.map(Os::hardware).unwrap_or_default();
-        let secure_boot = pc.secure_boot.or(entry.secure_boot);
-        let firmware = pc.firmware.or(word(entry.firmware.as_deref(), parse::firmware)?);
-        let firmware = firmware.unwrap_or(if secure_boot == Some(true) {
-            Firmware::Uefi
-        } else {
-            preset.firmware
-        });
         let order =
             pc.boot_order.clone().or(word(Some(&entry.boot_order.join(",")), parse::boot_order)?);
+        let secure_boot = given.get(&table::SECURE_BOOT).cloned();
+        let is_secure = secure_boot == Some(Value::Switch(true));
         self.spec.options.hardware = Hardware {
             machine: self.machine.unwrap_or(preset.machine),
-            firmware,
-            display: pc
-                .display
-                .or(word(entry.display.as_deref(), parse::display)?)
-                .unwrap_or(preset.display),
-            tpm: pc.tpm.or(entry.tpm).unwrap_or(preset.tpm),
-            hyperv: pc.hyperv.or(entry.hyperv).unwrap_or(preset.hyperv),
+            firmware: if is_secure { Firmware::Uefi } else { preset.firmware },
             boot_order: order.map(|it| it.0).unwrap_or_default(),
+            ..preset
         };
-        let max_memory =
-            word(file.max_memory.as_ref().map(NumberOrText::word).as_deref(), parse::max_memory)?;
-        let ext = &mut self.spec.ext;
-        ext.secure_boot = secure_boot
-            .unwrap_or(self.os.is_some_and(Os::has_secure_boot) && firmware == Firmware::Uefi);
-        ext.max_vcpus = args.max_vcpus.unwrap_or(file.max_vcpus);
-        ext.max_memory_mib = args.max_memory.or(max_memory).unwrap_or(file.max_memory_mib);
-        ext.clock_offset_minutes = file.clock_offset_minutes;
+        self.spec.take_settings(given);
+        if secure_boot.is_none() && self.spec.options.hardware.firmware == Firmware::Uefi {
+            self.spec.ext.secure_boot = self.os.is_some_and(Os::has_secure_boot);
+        }
         if let Some((bus, model)) = self.os.map(Os::devices) {
             self.disks.iter_mut().filter(|it| !it.has_bus).for_each(|it| it.spec.options.bus = bus);
             self.nics

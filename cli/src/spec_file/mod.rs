@@ -3,6 +3,7 @@
 mod cloud_init;
 mod file;
 mod hardware;
+mod settings;
 mod ssh_keys;
 #[cfg(test)]
 mod tests;
@@ -10,18 +11,17 @@ mod tests;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use bellwether_proto::v1;
 use bellwether_types::Arbiter;
 use bellwether_types::text::{excerpt, shorten};
 use bellwether_types::vm::check_monitor_limits;
-use bellwether_types::vm::{
-    DiskSpec, Hardware, MachineType, Os, Revision, Spec, VmOptions, VmSpec,
-};
+use bellwether_types::vm::settings::{Field, Holder, Values, table};
+use bellwether_types::vm::{DiskSpec, MachineType, Os, Revision, Spec, VmOptions, VmSpec};
 
 pub use self::cloud_init::{seed_warning, static_network};
-use self::file::{DiskEntry, NicEntry, NumberOrText};
+use self::file::{DiskEntry, NicEntry, NumberOrText, SpecKeys};
 pub use self::file::{SpecFile, VmState, read_structured};
 use crate::args::{CreateArgs, RuleArgs};
 use crate::exit::{Exit, Failure};
@@ -31,8 +31,6 @@ use crate::parse::{self, DiskArg, DiskSource, NicArg};
 const VALUE_BYTES_MAX: usize = 4095;
 /// The maximum length of a validation error. It needs a limit because the checks quote the offending value in full.
 const REFUSAL_CHARS_MAX: usize = 300;
-/// The default memory size of a VM that is created from an image.
-const IMAGE_MEMORY_MIB: u64 = 1024;
 
 /// A specification in which nodes, managed disks and networks are still names.
 #[derive(Clone, PartialEq, Debug)]
@@ -61,6 +59,15 @@ pub struct Draft {
 }
 
 impl Draft {
+    /// All plain settings, of which those that the user left out have their defaults.
+    pub fn settings(&self) -> Values {
+        let mut values = self.rules.setting_values();
+        values.extend(self.spec.setting_values());
+        values.extend(self.arbiter.as_ref().map(Holder::setting_values).unwrap_or_default());
+        values.extend(self.edit.as_ref().map(Holder::setting_values).unwrap_or_default());
+        values.with_defaults()
+    }
+
     /// The managed disks to create, in the order of the VM's disks.
     pub fn new_disks(&self) -> Vec<v1::NewDisk> {
         let new = |disk: &DiskArg| match &disk.source {
@@ -107,7 +114,7 @@ pub fn stand_in_path(index: usize) -> String {
 /// Builds and checks the specification. Options take precedence over the file.
 pub fn draft(args: &CreateArgs) -> Result<Draft, Failure> {
     let file: SpecFile = args.file.as_deref().map(read_structured).transpose()?.unwrap_or_default();
-    if file.state.is_some() {
+    if file.rest.state.is_some() {
         return Err(Failure::usage("the key `state` is only for `bell apply`")
             .remedy("remove it; --start starts the new VM"));
     }
@@ -115,16 +122,17 @@ pub fn draft(args: &CreateArgs) -> Result<Draft, Failure> {
 }
 
 /// Builds the specification from a parsed file whose relative paths start at `directory`.
-pub fn draft_from(
-    args: &CreateArgs,
-    mut file: SpecFile,
-    directory: &Path,
-) -> Result<Draft, Failure> {
+pub fn draft_from(args: &CreateArgs, file: SpecFile, directory: &Path) -> Result<Draft, Failure> {
+    let mut given = given_settings(args, &file)?;
+    let mut file = file.rest;
     let image_disk = image_disk(args, &file)?;
     let has_image = image_disk.is_some();
+    if given.get(&table::MEMORY).is_none() && !has_image {
+        return Err(Failure::usage("the VM's memory is missing"));
+    }
     let first_boot = file.cloud_init.under(&args.cloud_init, directory)?;
     let mut draft = Draft {
-        spec: base_spec(args, &file, has_image)?,
+        spec: base_spec(args, &file)?,
         cdroms: [
             args.pc.cdrom.clone().or(word(file.cdrom.as_deref(), parse::cdrom)?),
             args.pc.cdrom2.clone().or(word(file.cdrom2.as_deref(), parse::cdrom)?),
@@ -149,52 +157,67 @@ pub fn draft_from(
             file.possible_owners.iter().map(NumberOrText::word).collect(),
         ),
         rules: rules(&args.rules, &file)?,
-        arbiter: args.arbiter.or(word(file.arbiter.as_deref(), parse::arbiter)?),
+        arbiter: given.remove(&table::ARBITER).and_then(|it| Arbiter::from_value(&it)),
         pool: args.pool.clone().or(word(file.pool.as_deref(), parse::name)?),
         encrypt: args.encrypt || file.encrypt,
         cloud_init: cloud_init::settings(&first_boot, has_image)?,
-        edit: edit(args, &file)?,
+        edit: edit(args, &file, &mut given)?,
     };
-    draft.equip(args, &mut file)?;
+    draft.equip(args, &mut file, &mut given)?;
+    draft.rules.take_settings(&mut given);
     draft.check()?;
     Ok(draft)
 }
 
-fn base_spec(args: &CreateArgs, file: &SpecFile, has_image: bool) -> Result<Spec, Failure> {
-    let missing = |what| move || Failure::usage(format!("the VM's {what} is missing"));
-    let memory_mib = match (args.memory, &file.memory, file.memory_mib) {
-        (Some(mib), _, _) => mib,
-        (None, Some(_), Some(_)) => {
+/// The plain settings that the options and the file give.
+fn given_settings(args: &CreateArgs, file: &SpecFile) -> Result<Values, Failure> {
+    let mut texts = file.rest.settings.clone();
+    texts.extend(file.settings.clone());
+    if let Some(hardware) = &file.rest.hardware {
+        texts.extend(hardware.settings.clone());
+    }
+    let has_option = args.settings.0.get(&table::MEMORY).is_some();
+    if let Some(size) = &file.rest.memory {
+        let other = texts.insert(table::MEMORY.name.into(), size.word());
+        if other.is_some_and(|it| !it.is_empty()) && !has_option {
             return Err(Failure::usage("the file sets both memory and memory_mib; remove one"));
         }
-        (None, Some(size), None) => parse::memory_mib(&size.word()).map_err(Failure::usage)?,
-        (None, None, mib) => {
-            mib.or(has_image.then_some(IMAGE_MEMORY_MIB)).ok_or_else(missing("memory"))?
-        }
-    };
-    Ok(Spec::from(VmSpec {
-        name: args.name.clone().or(file.name.clone()).ok_or_else(missing("name"))?,
-        vcpus: args.vcpus.or(file.vcpus).unwrap_or(1),
-        memory_mib,
-        kernel: given(args.kernel.clone().or(file.kernel.clone())),
-        initrd: given(args.initrd.clone().or(file.initrd.clone())),
-        cmdline: args.cmdline.clone().or(file.cmdline.clone()).unwrap_or_default(),
+    }
+    if has_option {
+        texts.remove(table::MEMORY.name);
+    }
+    if let Some(size) = &file.rest.max_memory {
+        texts.insert(table::MAX_MEMORY.name.into(), size.word());
+    }
+    let mut values = settings::parse(&texts)?;
+    values.extend(args.settings.0.clone());
+    Ok(values)
+}
+
+/// The specification without devices, and with the default of each plain setting.
+fn base_spec(args: &CreateArgs, file: &SpecKeys) -> Result<Spec, Failure> {
+    let name = args.name.clone().or(file.name.clone());
+    let oem_strings = given_or(args.oem_strings.clone(), file.oem_strings.clone());
+    let mut spec = Spec::from(VmSpec {
+        name: name.ok_or_else(|| Failure::usage("the VM's name is missing"))?,
+        vcpus: 0,
+        memory_mib: 0,
+        kernel: None,
+        initrd: None,
+        cmdline: String::new(),
         disks: Vec::new(),
         nics: Vec::new(),
         possible_owners: BTreeSet::new(),
-        priority: args.priority.or(file.priority).unwrap_or(0),
-        restart: args.restart.or(file.restart).unwrap_or_default(),
-        options: VmOptions {
-            cpu: args.cpu.or(word(file.cpu.as_deref(), parse::cpu)?).unwrap_or_default(),
-            oem_strings: given_or(args.oem_strings.clone(), file.oem_strings.clone()),
-            memory_target_mib: args.memory_target.or(file.memory_target_mib).filter(|mib| *mib > 0),
-            hardware: Hardware::default(),
-        },
-    }))
+        priority: 0,
+        restart: Default::default(),
+        options: VmOptions { oem_strings, ..Default::default() },
+    });
+    spec.take_settings(&mut Values::default().with_defaults());
+    Ok(spec)
 }
 
 /// The disk that `--image` asks for.
-fn image_disk(args: &CreateArgs, file: &SpecFile) -> Result<Option<DiskArg>, Failure> {
+fn image_disk(args: &CreateArgs, file: &SpecKeys) -> Result<Option<DiskArg>, Failure> {
     let image = args.image.clone().or(word(file.image.as_deref(), parse::name)?);
     let size = file.disk_size.as_ref().map(NumberOrText::word);
     let bus = args.pc.disk_bus.or(word(file.disk_bus.as_deref(), parse::disk_bus)?);
@@ -219,7 +242,7 @@ fn image_disk(args: &CreateArgs, file: &SpecFile) -> Result<Option<DiskArg>, Fai
 
 fn disks(
     args: &CreateArgs,
-    file: &mut SpecFile,
+    file: &mut SpecKeys,
     first: Option<DiskArg>,
 ) -> Result<Vec<DiskArg>, Failure> {
     let mut disks = if args.disks.is_empty() {
@@ -244,23 +267,18 @@ fn disks(
     Ok(disks)
 }
 
-/// Tags on the command line are added to those of the file.
-fn edit(args: &CreateArgs, file: &SpecFile) -> Result<Option<v1::EditVmRequest>, Failure> {
-    let given = args.profile.request();
-    let heartbeat_s = word(file.heartbeat_restart.as_deref(), parse::heartbeat_s)?;
-    let text = |value: &Option<NumberOrText>| value.as_ref().map(NumberOrText::word);
-    let cpu_weight = word(text(&file.cpu_weight).as_deref(), parse::cpu_weight)?;
-    let cpu_limit = word(text(&file.cpu_limit).as_deref(), parse::cpu_limit)?;
-    let edit = v1::EditVmRequest {
-        set_tags: file.tags.clone().into_iter().chain(given.set_tags).collect(),
-        description: given.description.or(file.description.clone()),
-        heartbeat_restart_s: given.heartbeat_restart_s.or(heartbeat_s),
+/// Tags on the command line are added to those of the file. Moves the settings of an edit out of `given`.
+fn edit(
+    args: &CreateArgs,
+    file: &SpecKeys,
+    given: &mut Values,
+) -> Result<Option<v1::EditVmRequest>, Failure> {
+    let mut edit = v1::EditVmRequest {
+        set_tags: file.tags.clone().into_iter().chain(args.profile.tags.clone()).collect(),
         monitor: args.profile.application.over(file.monitor.message()?),
-        fault_tolerance: word(file.fault_tolerance.as_deref(), parse::fault_tolerance)?,
-        cpu_weight: given.cpu_weight.or(cpu_weight),
-        cpu_limit_percent: given.cpu_limit_percent.or(cpu_limit),
         ..v1::EditVmRequest::default()
     };
+    edit.take_settings(given);
     if let Some(it) = &edit.monitor {
         check_monitor_limits(it.interval_s, it.failures, it.start_period_s).map_err(invalid)?;
     }
@@ -304,13 +322,8 @@ fn word<T>(
     word.filter(|word| !word.is_empty()).map(read).transpose().map_err(Failure::usage)
 }
 
-/// Treats an empty path as absent, because `bell vm show -o json` prints an absent path that way.
-fn given(path: Option<PathBuf>) -> Option<PathBuf> {
-    path.filter(|path| !path.as_os_str().is_empty())
-}
-
 /// Merges the file's rules with the options, which take precedence. Both use the same syntax.
-fn rules(args: &RuleArgs, file: &SpecFile) -> Result<v1::VmChanges, Failure> {
+fn rules(args: &RuleArgs, file: &SpecKeys) -> Result<v1::VmChanges, Failure> {
     let groups = |groups: &Option<BTreeMap<String, String>>,
                   read: fn(&str) -> Result<_, String>| {
         let one = |(group, how): (&String, &String)| read(&format!("{group}:{how}"));
@@ -322,24 +335,16 @@ fn rules(args: &RuleArgs, file: &SpecFile) -> Result<v1::VmChanges, Failure> {
             .preferred_owners
             .as_ref()
             .map(|all| all.iter().map(NumberOrText::word).collect()),
-        failback: word(file.failback.as_deref(), parse::failback)?,
         apart: groups(&file.anti_affinity, parse::apart)?,
         affinity: groups(&file.affinity, parse::affinity)?,
         after: file.start_after.clone(),
-        restarts: word(file.restarts.as_deref(), parse::restarts)?,
-        pre_copy: word(file.pre_copy.as_deref(), parse::pre_copy)?,
-        downtime_ms: file.downtime_ms,
     };
     let (given, file) = (args.changes(), from_file.changes());
     Ok(v1::VmChanges {
         preferred_owners: given.preferred_owners.or(file.preferred_owners),
-        failback: if given.failback.is_empty() { file.failback } else { given.failback },
         anti_affinity: given.anti_affinity.or(file.anti_affinity),
         affinity: given.affinity.or(file.affinity),
         start_after: given.start_after.or(file.start_after),
-        restart_limit: given.restart_limit.or(file.restart_limit),
-        pre_copy: if given.pre_copy.is_empty() { file.pre_copy } else { given.pre_copy },
-        downtime_ms: given.downtime_ms.or(file.downtime_ms),
         ..v1::VmChanges::default()
     })
 }

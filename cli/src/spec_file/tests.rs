@@ -169,3 +169,27 @@ fn an_option_that_would_have_no_effect_is_refused() {
         assert!(format!("{failure:?}").contains(word), "{options}: {failure:?}");
     }
 }
+
+#[test]
+fn a_file_takes_every_setting() {
+    use bellwether_types::vm::settings::{Group, Shape};
+    for setting in table::ALL {
+        let value = match setting.kind.shape {
+            Shape::Switch => (setting.example == "on").to_string(),
+            _ => format!("'{}'", setting.example),
+        };
+        let section = if setting.group == Group::Pc { "hardware." } else { "" };
+        let file = bellwether_input::from_toml(&format!("{section}{} = {value}", setting.name));
+        let given = given_settings(&CreateArgs::default(), &file.unwrap()).unwrap();
+        assert_eq!(given.get(setting), setting.parse(setting.example).ok().as_ref());
+    }
+}
+
+#[test]
+fn an_unknown_key_is_refused_with_its_position_and_the_known_keys() {
+    let refused =
+        bellwether_input::from_toml::<SpecFile>("vcpus = 2\ncpu_limt = 1\n").err().unwrap();
+    for part in ["line 2", "unknown field `cpu_limt`", "name", "cpu_limit"] {
+        assert!(refused.to_string().contains(part), "{refused}");
+    }
+}

@@ -16,6 +16,7 @@
 use std::collections::BTreeMap;
 
 use bellwether_types::vm::Revision;
+use bellwether_types::vm::settings::Holder;
 
 use crate::access::auth::AuthChange;
 use crate::backup::BackupChange;
@@ -171,19 +172,31 @@ impl Change {
         }
     }
 
-    fn needs_fault_tolerance(&self) -> bool {
+    /// The lowest cluster version at which this change may be proposed.
+    pub fn min_version(&self) -> u32 {
+        self.version_of_command().max(self.version_of_settings())
+    }
+
+    /// The version that the table of settings demands for the plain settings in this change.
+    fn version_of_settings(&self) -> u32 {
+        let given = |holder: &dyn Holder| holder.setting_values().without_defaults().min_version();
         match self {
-            Self::Provision { profile, .. } => profile.fault_tolerance.is_on(),
-            Self::Profile { change: ProfileChange::Edit(edit), .. } => {
-                edit.fault_tolerance.is_some()
+            Self::CreateVm { spec, .. } => given(spec),
+            Self::Provision { spec, profile, .. } => given(spec).max(given(profile)),
+            Self::Reconfigure { hardware, .. }
+            | Self::ReconfigureNow { hardware, .. }
+            | Self::Placement(PlacementChange::Reconfigure { hardware, .. }) => {
+                let settings = hardware.iter().filter_map(HardwareChange::setting);
+                settings.map(|setting| setting.version).max().unwrap_or(FIRST)
             }
-            Self::Profile { change, .. } => matches!(change, ProfileChange::NoteNoStandby { .. }),
-            _ => false,
+            Self::Profile { change: ProfileChange::Edit(edit), .. } => {
+                edit.setting_values().min_version()
+            }
+            _ => FIRST,
         }
     }
 
-    /// The lowest cluster version at which this change may be proposed.
-    pub fn min_version(&self) -> u32 {
+    fn version_of_command(&self) -> u32 {
         match self {
             _ if self.needs_third_revision() => THIRD_REVISION,
             Self::Provision { profile, .. } if profile.test_task.is_some() => TEST_VMS,
@@ -199,7 +212,7 @@ impl Change {
                 ShutdownChange::Stop { auto_start: true, .. } | ShutdownChange::AutoStart { .. },
             ) => AUTO_START,
             Self::RedeemTokenWithKey(_) => REPEATABLE_JOINS,
-            _ if self.needs_fault_tolerance() => FAULT_TOLERANCE,
+            Self::Profile { change: ProfileChange::NoteNoStandby { .. }, .. } => FAULT_TOLERANCE,
             Self::BeginThinCheckpoint { .. }
             | Self::Profile { change: ProfileChange::NoteInvalidCopies { .. }, .. } => THIN,
             Self::Placement(PlacementChange::SetPolicy(patch))

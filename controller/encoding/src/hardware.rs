@@ -1,5 +1,6 @@
 //! Maps a VM's hardware to its protobuf messages.
 
+use bellwether_types::vm::settings::Assignment;
 use bellwether_types::vm::{
     BootDevice, Display, Extensions, Firmware, Hardware, MachineType, Spec,
 };
@@ -63,6 +64,7 @@ impl Convert<Option<pb::Extensions>> for Extensions {
             added_memory_mib: self.added_memory_mib,
             large_sectors: self.large_sectors.to_wire(),
             clock_offset_minutes: self.clock_offset_minutes,
+            settings: self.settings.to_texts(),
         })
     }
 
@@ -77,6 +79,17 @@ impl Convert<Option<pb::Extensions>> for Extensions {
         ext.added_memory_mib = wire.added_memory_mib;
         ext.large_sectors = Convert::from_wire(wire.large_sectors)?;
         ext.clock_offset_minutes = wire.clock_offset_minutes;
+        ext.read_named(&wire.settings).map_err(|_| DecodeError::Invalid("setting"))?;
         Ok(ext)
+    }
+}
+
+impl Convert<pb::Assignment> for Assignment {
+    fn to_wire(&self) -> pb::Assignment {
+        pb::Assignment { name: self.setting.name.into(), value: self.text() }
+    }
+
+    fn from_wire(wire: pb::Assignment) -> Result<Self, DecodeError> {
+        Self::named(&wire.name, &wire.value).map_err(|_| DecodeError::Invalid("setting"))
     }
 }

@@ -75,7 +75,7 @@ oneof!(HardwareChange => HardwareChange in hardware_change {
     SetDisk(disk), RemoveDisk(path), AddNic(nic), SetNic(nic), RemoveNic(mac), Arbiter(arbiter),
     Cpu(model), OemStrings(strings), MemoryTarget(mib), Firmware(firmware), Display(display), Tpm(has),
     Hyperv(has), BootOrder(order), Machine(machine), Revision(revision), SecureBoot(is_on), UpdateFirmware,
-    MaxVcpus(count), MaxMemoryMib(mib), AddLargeDisk(disk),
+    MaxVcpus(count), MaxMemoryMib(mib), AddLargeDisk(disk), Setting(assignment),
 });
 oneof!(Failback => Failback in failback { Never, Immediately, Within { from, to } });
 enumeration!(Strength { Soft, Hard });

@@ -15,6 +15,7 @@ use bellwether_core::vm::profile::Quarantine;
 use bellwether_core::{State, Vm};
 use bellwether_proto::v1;
 use bellwether_types::text::excerpt;
+use bellwether_types::vm::settings::Holder;
 use bellwether_types::vm::{DiskSpec, Spec};
 
 use crate::base::error::{Detail, Error};
@@ -66,8 +67,8 @@ pub fn sources(state: &State, vm: &Vm) -> Vec<v1::BackupSource> {
 pub fn of(state: &State, vm: &Vm) -> v1::BackedUpVm {
     #[rustfmt::skip]
     let Definition {
-        mut spec, changes, rules, affinity, arbiter, tags, description, values, heartbeat_restart_s, cpu_weight,
-        cpu_limit_percent, nics, forwards, quarantine, generation_seed, monitor, fault_tolerance,
+        mut spec, changes, rules, affinity, arbiter, tags, values, profile_settings, nics, forwards, quarantine,
+        generation_seed, monitor,
         // Elsewhere, a pool of this name may be someone else's. The cluster itself remembers a deleted VM's pool.
         pool: _,
     } = Definition::of(state, vm);
@@ -93,28 +94,24 @@ pub fn of(state: &State, vm: &Vm) -> v1::BackedUpVm {
         rules: Some(view::rules(state, &rules, &affinity)),
         arbiter: arbiter.to_string(),
         tags,
-        description,
         values,
-        heartbeat_restart_s,
-        cpu_weight,
-        cpu_limit_percent,
         networks: nics.into_iter().map(network).collect(),
         disks: disks.collect(),
         cluster_id: cluster_id(state),
         cdrom,
         second_cdrom,
         monitor: monitor.as_ref().map(crate::vms::monitor::message),
-        fault_tolerance: if fault_tolerance.is_on() { fault_tolerance.as_str() } else { "" }.into(),
         is_complete: true,
-        quarantined: false,
-        quarantine_allow: Vec::new(),
         pending,
         other_pending,
         forwards: forwards.into_iter().map(forward).collect(),
         start_after_ids: rules.start_after.iter().map(ToString::to_string).collect(),
         peer_name: peer.map(|peer| state.site_name(peer)).unwrap_or_default(),
         generation_seed,
+        ..Default::default()
     };
+    record.take_settings(&mut profile_settings.without_defaults());
+    record.guard_named_settings();
     if let Some(quarantine) = &quarantine {
         add_quarantine(&mut record, quarantine);
     }

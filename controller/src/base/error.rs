@@ -6,6 +6,7 @@ use std::time::Duration;
 use bellwether_member::CallFailure;
 use bellwether_proto::{ConvertError, REMOVED_KEY};
 use bellwether_schema::{CODE_HEADER, REMEDY_HEADER};
+use bellwether_types::vm::settings::SettingError;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::{Code, Status};
 
@@ -214,6 +215,12 @@ impl From<Status> for Error {
     fn from(status: Status) -> Self {
         let (kind, message) = (status.code().into(), status.message().to_owned());
         Self { kind, message, details: Vec::new(), received: Some(status) }
+    }
+}
+
+impl From<SettingError> for Error {
+    fn from(error: SettingError) -> Self {
+        Self::invalid(error.to_string())
     }
 }
 

@@ -9,6 +9,7 @@ use bellwether_core::State;
 use bellwether_core::dr::{Replication, Role};
 use bellwether_core::readiness::Status as Readiness;
 use bellwether_core::version::{SITE_SAFEGUARDS, THIRD_REVISION};
+use bellwether_core::vm::hardware::named_settings;
 use bellwether_proto::v1;
 use bellwether_types::vm::Revision;
 use futures::future::join_all;
@@ -167,6 +168,21 @@ fn vm_of_third_revision<'a>(state: &'a State, replication: &Replication) -> Opti
     Some(vm.spec.name.as_str())
 }
 
+/// Describes a named setting of the replicated VMs that a site with this cluster version refuses.
+fn refused_setting(state: &State, replication: &Replication, version: u32) -> Option<String> {
+    for vm in replication.vms.keys().filter_map(|id| state.vms.get(id)) {
+        let mut settings = named_settings(&vm.changes);
+        settings.extend(vm.spec.ext.settings.clone());
+        if let Some(setting) = settings.newest().filter(|it| it.version > version) {
+            return Some(format!(
+                "its release refuses the {}, which VM {} has; upgrade that site, or reset the setting",
+                setting.label, vm.spec.name
+            ));
+        }
+    }
+    None
+}
+
 /// Reads the readiness from the other site's report on a replication, if there is such a report.
 pub(super) fn from_wire(
     state: &State,
@@ -185,6 +201,10 @@ pub(super) fn from_wire(
         return Readiness::NotReady(format!(
             "its release refuses machine revision 3, which VM {name} has; upgrade that site, or give the VM revision 2"
         ));
+    }
+    let version = view.failover.as_ref().map_or(0, |check| check.cluster_version);
+    if let Some(problem) = refused_setting(state, own, version) {
+        return Readiness::NotReady(problem);
     }
     let Some(check) = &view.failover else {
         return match lost_at_release_0_2(state, own) {

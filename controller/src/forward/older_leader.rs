@@ -5,9 +5,12 @@
 //! they had no effect, and clients rely on that to work with both releases. Nor is `auto_start`, because a
 //! refused shutdown does more harm than a start by hand.
 
+use std::collections::BTreeMap;
+
 use bellwether_core::version;
 use bellwether_pki::ConnectInfo;
 use bellwether_proto::v1;
+use bellwether_types::vm::settings::{NAMED_VERSION, Setting};
 use http::Request;
 use prost::Message;
 use tonic::Status;
@@ -112,8 +115,9 @@ pub async fn check(cluster_version: u32, request: &mut Request<Body>) -> Result<
         UPLOAD => of_upload,
         CREATE_NETWORK => of_new_network,
         "/bellwether.v1.Admin/CreateVm" => |it| of_new_vm(&Message::decode(it).ok()?),
-        "/bellwether.v1.Admin/SetVm" => {
-            |it| v1::SetVmRequest::decode(it).ok()?.hardware?.needs_revisions().then_some(REVISIONS)
+        "/bellwether.v1.Admin/SetVm" => of_set_vm,
+        "/bellwether.v1.Definitions/PlanVm" | "/bellwether.v1.Definitions/DefineVm" => {
+            |it| of_settings(&v1::DefineVmRequest::decode(it).ok()?.definition?.settings)
         }
         "/bellwether.v1.Machines/EditVm" => |it| of_edit(&Message::decode(it).ok()?),
         "/bellwether.v1.Machines/ProvisionVm" => |it| {
@@ -170,7 +174,20 @@ fn of_edit(edit: &v1::EditVmRequest) -> Option<Feature> {
 }
 
 fn of_new_vm(request: &v1::CreateVmRequest) -> Option<Feature> {
-    request.needs_revisions().then_some(REVISIONS)
+    let named = request.spec.as_ref().and_then(|spec| of_settings(&spec.settings));
+    named.or(request.needs_revisions().then_some(REVISIONS))
+}
+
+fn of_set_vm(message: &[u8]) -> Option<Feature> {
+    let hardware = v1::SetVmRequest::decode(message).ok()?.hardware?;
+    of_settings(&hardware.settings).or(hardware.needs_revisions().then_some(REVISIONS))
+}
+
+/// Release 0.3 drops a map of settings. Later releases refuse the names that they do not know.
+fn of_settings(settings: &BTreeMap<String, String>) -> Option<Feature> {
+    let name = settings.keys().next()?;
+    let what = Setting::find(name).map_or("a setting by name", |setting| setting.name);
+    Some(Feature { what, version: NAMED_VERSION, instead: "leave it out" })
 }
 
 fn of_replication(settings: v1::ReplicationSettings) -> Option<Feature> {

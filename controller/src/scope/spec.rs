@@ -10,14 +10,12 @@ use bellwether_core::vm::profile::{Edit, Profile};
 use bellwether_core::{HardwareChange, State, Vm, all_nics};
 use bellwether_proto::v1;
 use bellwether_types::text::excerpt;
+use bellwether_types::vm::settings::{Holder, Values};
 use bellwether_types::vm::{DiskSpec, NicSpec};
-use bellwether_types::{Arbiter, DiskFormat, Mac, Spoofing};
+use bellwether_types::{DiskFormat, Mac, Spoofing};
 
 use super::Scope;
 use crate::base::error::Error;
-
-/// The effective CPU weight when the setting is 0.
-const CPU_WEIGHT_DEFAULT: u32 = 100;
 
 impl Scope {
     /// Checks that the caller may give a VM the files, networks and rules of `after`. `before` is the VM before the
@@ -32,23 +30,23 @@ impl Scope {
         self.check_rules(state, before.as_ref(), after)
     }
 
-    /// Checks a change of the CPU settings. A pool's users cannot raise a VM's share of CPU time beyond the default, or
-    /// beyond what the VM already has.
-    pub fn check_cpu(&self, old: &Profile, edit: &Edit) -> Result<(), Error> {
+    /// Checks that the caller may make an edit's changes to plain settings.
+    pub fn check_edit(&self, old: &Profile, edit: &Edit) -> Result<(), Error> {
+        self.check_settings(&old.setting_values(), &edit.setting_values())
+    }
+
+    /// Checks new values against what the table of settings allows a pool's users. A setting that `old` lacks has its
+    /// default.
+    fn check_settings(&self, old: &Values, new: &Values) -> Result<(), Error> {
         if !self.is_delegated() {
             return Ok(());
         }
-        let weight_max = old.cpu_weight.max(CPU_WEIGHT_DEFAULT);
-        if edit.cpu_weight.is_some_and(|weight| weight > weight_max) {
-            let action = format!("raise the CPU weight of a VM above {weight_max}");
-            return Err(not_in_a_pool(&action, "choose a lower one"));
+        for (setting, value) in new.iter() {
+            if let Err(denial) = setting.check_in_pool(&old.get_or_default(setting), value) {
+                return Err(not_in_a_pool(&denial.action, denial.remedy));
+            }
         }
-        let limit = old.cpu_limit_percent;
-        if limit != 0 && edit.cpu_limit_percent.is_some_and(|new| new == 0 || new > limit) {
-            Err(not_in_a_pool("raise or remove the CPU limit of a VM", "leave it as it is"))
-        } else {
-            Ok(())
-        }
+        Ok(())
     }
 
     /// Checks that a change of NICs does not bypass the VM's firewall. Firewall rules are tied to a NIC's MAC address,
@@ -183,12 +181,8 @@ impl Scope {
         if !self.is_delegated() {
             return Ok(());
         }
-        if after.spec.priority > before.map_or(0, |vm| vm.spec.priority) {
-            return Err(not_in_a_pool("raise the priority of a VM", "leave it as it is"));
-        }
-        if after.arbiter != before.map_or(Arbiter::Storage, |vm| vm.arbiter) {
-            return Err(not_in_a_pool("choose the arbiter of a VM", "leave it as it is"));
-        }
+        let old = before.map(settings_outside_profile).unwrap_or_default();
+        self.check_settings(&old, &settings_outside_profile(after))?;
         let pool = &after.profile.pool;
         let check = |kind: &str, old: Option<&Groups>, new: &Groups| {
             let is_foreign = |(group, strength): (&String, _)| {
@@ -270,6 +264,14 @@ impl Scope {
             Err(not_in_a_pool("grow a disk outside the pool", "see `bell disk list`"))
         }
     }
+}
+
+/// The plain settings that [`Scope::check_edit`] does not check.
+fn settings_outside_profile(vm: &Vm) -> Values {
+    let mut values = vm.spec.setting_values();
+    values.extend(vm.rules.setting_values());
+    values.extend(vm.arbiter.setting_values());
+    values
 }
 
 /// Whether the changed NIC has no more network access than the old one.

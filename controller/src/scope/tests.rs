@@ -192,7 +192,7 @@ fn a_pools_user_gets_no_more_cpu_time_than_the_vm_was_given() {
         let old = Profile { cpu_weight: had.0, cpu_limit_percent: had.1, ..Profile::default() };
         let (cpu_weight, cpu_limit_percent) = wanted;
         let edit = profile::Edit { cpu_weight, cpu_limit_percent, ..Default::default() };
-        let may = editors.each_ref().map(|scope| scope.check_cpu(&old, &edit).is_ok());
+        let may = editors.each_ref().map(|scope| scope.check_edit(&old, &edit).is_ok());
         assert_eq!(may, [is_allowed, true], "{had:?} to {wanted:?}");
     }
 }

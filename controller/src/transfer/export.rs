@@ -13,6 +13,7 @@ use bellwether_core::tasks::work::Target;
 use bellwether_proto::v1;
 use bellwether_types::Epoch;
 use bellwether_types::vm::DiskBus;
+use bellwether_types::vm::settings::Setting;
 use prost::Message;
 
 use super::movers::{self, stored_bytes};
@@ -230,6 +231,11 @@ fn losses(vm: &v1::Vm, spec: &v1::VmSpec) -> Vec<String> {
             spec.kernel
         ));
     }
+    for setting in Setting::named() {
+        if let Some(text) = spec.settings.get(setting.name) {
+            warn(&format!("the {} {text}: set it again after the import", setting.label));
+        }
+    }
     if state_file.is_some() {
         warn("saved memory: the disks are as after a power loss");
     }
@@ -243,7 +249,7 @@ fn appliance(vm: &v1::Vm, spec: &v1::VmSpec) -> v1::Appliance {
         // An OVA cannot represent these settings.
         kernel: _, initrd: _, cmdline: _, possible_owners: _, priority: _, restart: _, cpu: _, oem_strings: _,
         memory_target_mib: _, machine_revision: _, max_vcpus: _, max_memory_mib: _, added_memory_mib: _,
-        keeps_firmware: _, clock_offset_minutes: _,
+        keeps_firmware: _, clock_offset_minutes: _, settings: _,
     } = spec;
     let network = |nic: &v1::Nic| {
         let named = vm.networks.iter().find(|it| it.mac == nic.mac).map(|it| &it.network);

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use bellwether_core::{HardwareChange, State};
 use bellwether_proto::{cpu_model, machine_revision, v1};
 use bellwether_types::Arbiter;
+use bellwether_types::vm::settings::Assignment;
 use bellwether_types::vm::{DiskSpec, Firmware, Hardware, LARGE_SECTOR_BYTES, NicSpec, Spec};
 
 use crate::base::error::Error;
@@ -49,7 +50,12 @@ pub fn changes(wanted: v1::HardwareChanges) -> Result<Vec<HardwareChange>, Error
         Some(wanted.cpu).filter(|word| !word.is_empty()).map(cpu_model).transpose()?.map(To::Cpu),
         wanted.oem_strings.map(|all| To::OemStrings(all.strings)),
     ];
-    Ok(others.into_iter().chain(pc).flatten().chain(devices.into_iter().flatten()).collect())
+    let mut changes = Vec::from_iter(others.into_iter().chain(pc).flatten());
+    for (name, text) in &wanted.settings {
+        changes.push(To::Setting(Assignment::named(name, text)?));
+    }
+    changes.extend(devices.into_iter().flatten());
+    Ok(changes)
 }
 
 /// The changes to the machine type, and to the settings of `pc-1`.

@@ -6,6 +6,7 @@ use bellwether_core::vm::hardware::drives::is_cd;
 use bellwether_core::vm::profile::{DiskCheckpoint, Edit, ProfileChange};
 use bellwether_core::{State, Vm, all_nics};
 use bellwether_proto::v1;
+use bellwether_types::vm::settings::Holder;
 
 use super::{guests, monitor, standby};
 use crate::base::commit::{change_profile, refusal};
@@ -18,29 +19,11 @@ use crate::vms::lifecycle::settings_reply;
 use crate::vms::placement::violations_of;
 
 fn edit(request: v1::EditVmRequest) -> Edit {
-    let v1::EditVmRequest {
-        set_tags,
-        remove_tags,
-        description,
-        set_values,
-        remove_values,
-        heartbeat_restart_s,
-        cpu_weight,
-        cpu_limit_percent,
-        ..
-    } = request;
-    Edit {
-        set_tags,
-        remove_tags,
-        description,
-        set_values,
-        remove_values,
-        heartbeat_restart_s,
-        cpu_weight,
-        cpu_limit_percent,
-        monitor: None,
-        fault_tolerance: None,
-    }
+    let mut settings = request.setting_values();
+    let v1::EditVmRequest { set_tags, remove_tags, set_values, remove_values, .. } = request;
+    let mut edit = Edit { set_tags, remove_tags, set_values, remove_values, ..Edit::default() };
+    edit.take_settings(&mut settings);
+    edit
 }
 
 /// Parses an edit, and checks that the caller may make it.
@@ -59,7 +42,7 @@ pub fn checked_edit(scope: &Scope, vm: &Vm, mut request: v1::EditVmRequest) -> R
     let fault_tolerance =
         setting.map(|it| standby::checked_setting(vm, &it)).transpose()?.flatten();
     let edit = Edit { monitor, fault_tolerance, ..edit(request) };
-    scope.check_cpu(&vm.profile, &edit).map(|()| edit)
+    scope.check_edit(&vm.profile, &edit).map(|()| edit)
 }
 
 pub async fn edit_vm(

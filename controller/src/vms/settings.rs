@@ -2,6 +2,7 @@
 
 use bellwether_proto::v1;
 use bellwether_types::NodeId;
+use bellwether_types::vm::settings::Setting;
 
 use crate::base::controller::Controller;
 use crate::base::error::Error;
@@ -68,5 +69,6 @@ pub async fn get_vm_settings(
     let arbiter = if shown.next_arbiter.is_empty() { shown.arbiter } else { shown.next_arbiter };
     let (spec, rules, pool) = (Some(spec), Some(rules), shown.pool);
     let vm = v1::CreateVmRequest { spec, start: false, rules, arbiter, pool, os: String::new() };
-    Ok(v1::VmSettings { vm: Some(vm), edit: Some(edit) })
+    let named = Setting::named().map(v1::NamedSetting::from).collect();
+    Ok(v1::VmSettings { vm: Some(vm), edit: Some(edit), named })
 }

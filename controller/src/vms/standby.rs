@@ -21,7 +21,7 @@ serve_scoped! {
 }
 
 /// Parses the setting. An empty word means off.
-pub fn setting(word: &str) -> Result<FaultTolerance, Error> {
+fn setting(word: &str) -> Result<FaultTolerance, Error> {
     let parsed = FaultTolerance::from_word(word).or(word.is_empty().then_some(FaultTolerance::Off));
     parsed.ok_or_else(|| {
         let word = bellwether_types::text::shorten(word, 40);

@@ -1,5 +1,7 @@
 //! The capability names that agents and VMMs report, and the cluster version.
 
+use crate::vm::settings::Setting;
+
 /// The highest cluster version that the controllers of this release support.
 pub const CLUSTER_VERSION: u32 = 4;
 
@@ -47,7 +49,7 @@ pub const LUKS: &str = "luks";
 /// The VMM takes thin checkpoints, and preserves their blocks.
 pub const THIN_CHECKPOINTS: &str = "thin-checkpoints";
 
-/// The capabilities of the VMM of this release.
+/// The capabilities of the VMM of this release, apart from those of named settings.
 pub const OF_VMM: &[&str] = &[
     STATE_DISK_FILES,
     CAPTURE,
@@ -63,6 +65,12 @@ pub const OF_VMM: &[&str] = &[
     LUKS,
     THIN_CHECKPOINTS,
 ];
+
+/// The capabilities of the VMM of this release, with one for each named setting.
+pub fn of_vmm() -> Vec<String> {
+    let fixed = OF_VMM.iter().map(|name| (*name).to_owned());
+    fixed.chain(Setting::named().map(Setting::vmm_capability)).collect()
+}
 
 /// The agent passes the hardware of a `pc-1` machine on to its VMM, and relays its screen.
 pub const PC_HARDWARE: &str = "pc-hardware";

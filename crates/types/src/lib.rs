@@ -10,6 +10,7 @@ pub mod capability;
 pub mod ceph;
 pub mod cpu;
 pub mod disk;
+pub mod duration;
 pub mod encryption;
 pub mod feature;
 pub mod hex;

@@ -32,6 +32,14 @@ pub fn parse_mib(text: &str) -> Result<u64, String> {
     Ok(mib)
 }
 
+/// A size of memory in MiB, written as for [`parse_mib`]; never 0.
+pub fn parse_memory_mib(text: &str) -> Result<u64, String> {
+    match parse_mib(text)? {
+        0 => Err("the size must be greater than 0".into()),
+        mib => Ok(mib),
+    }
+}
+
 /// Parses a size into KiB, rounded down, and says whether that number is exact.
 fn parse_kib(text: &str) -> Result<(u128, bool), String> {
     let refuse = |reason: &str| format!("`{}` {reason}", excerpt(text));

@@ -138,7 +138,7 @@ pub fn to_status(view: &View) -> v1::VmmStatus {
         predecessor: view.predecessor.map(v1::PausePromise::from),
         fencing: view.fencing.map_or("", |method| method.as_str()).to_owned(),
         standby: super::standby::to_status(view),
-        capabilities: bellwether_types::capability::OF_VMM.iter().map(|it| (*it).into()).collect(),
+        capabilities: bellwether_types::capability::of_vmm(),
         pre_copy: view.pre_copy.as_ref().map(|watched| pre_copy::to_progress(&watched.now())),
     }
 }

@@ -49,7 +49,8 @@ pub fn main() -> ExitCode {
 
 /// Prints the VMM's capabilities, which the agent reports to the cluster.
 fn print_capabilities() -> anyhow::Result<ExitCode> {
-    let mut capabilities = capability::OF_VMM.to_vec();
+    let own = capability::of_vmm();
+    let mut capabilities = Vec::from_iter(own.iter().map(String::as_str));
     capabilities.extend(bellwether_broker::firmware::capabilities());
     capabilities.extend(bellwether_jail::swtpm::find().map(|_| capability::TPM));
     capabilities.extend(crate::kvm::hyperv::check().ok().map(|()| capability::HYPERV));

@@ -1,5 +1,7 @@
 //! Conversions of a complete specification, with its extensions.
 
+use bellwether_types::SpecError;
+use bellwether_types::vm::settings::Holder;
 use bellwether_types::vm::{
     Extensions, LARGE_SECTOR_BYTES, Revision, SECOND_CD_SERIAL, Spec, VmSpec,
 };
@@ -21,6 +23,9 @@ impl v1::Disk {
     }
 }
 
+/// The cluster version that introduced machine revisions.
+const REVISIONS_VERSION: u32 = 3;
+
 fn has_revised_disk(disks: &[v1::Disk]) -> bool {
     disks.iter().any(|it| it.has_large_sectors() == Ok(true) || it.serial == SECOND_CD_SERIAL)
 }
@@ -30,8 +35,7 @@ impl v1::CreateVmRequest {
     pub fn needs_revisions(&self) -> bool {
         let is_revised = |it: &v1::VmSpec| {
             it.machine_revision > 1
-                || (it.max_vcpus, it.max_memory_mib, it.clock_offset_minutes) != (0, 0, 0)
-                || it.hardware.as_ref().is_some_and(|it| it.secure_boot)
+                || it.given_settings().min_version() >= REVISIONS_VERSION
                 || has_revised_disk(&it.disks)
         };
         !self.os.is_empty() || self.spec.as_ref().is_some_and(is_revised)
@@ -43,10 +47,8 @@ impl v1::HardwareChanges {
     pub fn needs_revisions(&self) -> bool {
         !self.machine.is_empty()
             || self.machine_revision > 0
-            || self.secure_boot.is_some()
             || self.update_firmware
-            || self.max_vcpus.is_some()
-            || self.max_memory_mib.is_some()
+            || self.setting_values().min_version() >= REVISIONS_VERSION
             || self.second_cdrom.is_some()
             || has_revised_disk(&self.add_disks)
     }
@@ -70,6 +72,7 @@ impl From<&Spec> for v1::VmSpec {
             added_memory_mib: ext.added_memory_mib,
             keeps_firmware: ext.keeps_firmware,
             clock_offset_minutes: ext.clock_offset_minutes,
+            settings: ext.settings.to_texts(),
             ..Self::from(&spec.base)
         };
         if ext.secure_boot {
@@ -103,6 +106,10 @@ impl TryFrom<v1::VmSpec> for Spec {
         ext.max_memory_mib = message.max_memory_mib;
         ext.added_memory_mib = message.added_memory_mib;
         ext.clock_offset_minutes = message.clock_offset_minutes;
+        ext.read_named(&message.settings).map_err(|error| SpecError::Nic {
+            name: message.name.clone(),
+            what: error.to_string(),
+        })?;
         let (revision, disks) =
             (machine_revision(message.machine_revision)?, message.disks.clone());
         let mut spec = Self::new(VmSpec::try_from(message)?, ext);

@@ -11,7 +11,6 @@ const UNUSED: Record<string, string> = {
   'GET /upload': 'a browser sends a file better as the body of POST /upload',
   'GET /users/{name}': 'the list has the same fields',
   'GET /vms/{vm}/screenshot': 'the screen is shown live',
-  'GET /vms/{vm}/settings': 'for scripts',
   'POST /certificates/renew': 'renews the client certificate of its caller, and a browser has none',
   'POST /definitions/apply': 'for Terraform and Ansible',
   'POST /definitions/plan': 'for Terraform and Ansible',

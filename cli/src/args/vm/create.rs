@@ -4,10 +4,9 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use bellwether_types::network::Cidr;
-use bellwether_types::{Arbiter, CpuModel, RestartPolicy};
 use clap::Args;
 
-use super::{PcArgs, VmProfileArgs};
+use super::{NewSettings, PcArgs, VmProfileArgs};
 use crate::args::RuleArgs;
 use crate::parse::{self, DiskArg, NicArg};
 
@@ -34,41 +33,6 @@ pub struct CreateArgs {
     /// The pool to create it in [default: none, or the only pool in which you may create VMs]
     #[arg(long, value_name = "NAME", value_parser = parse::name)]
     pub pool: Option<String>,
-    /// Memory size, such as 256M or 1.5G; a number without a unit is MiB [default with --image: 1G]
-    #[arg(long, value_name = "SIZE", value_parser = parse::memory_mib, required_unless_present_any = ["file", "image"])]
-    pub memory: Option<u64>,
-    /// Balloon target: how much of its memory the guest should use; see `bell vm set --help` [default: all]
-    #[arg(long, value_name = "SIZE", value_parser = parse::memory_target)]
-    pub memory_target: Option<u64>,
-    /// Number of vCPUs [default: 1]
-    #[arg(long, value_name = "N")]
-    pub vcpus: Option<u32>,
-    /// The number of vCPUs to which `bell vm set --vcpus` can raise the running VM, or `none`
-    #[arg(long, value_name = "N", value_parser = parse::max_vcpus)]
-    pub max_vcpus: Option<u32>,
-    /// The size to which `bell vm set --memory` can raise the running VM, or `none`; it grows in steps of
-    /// 128M or more, and the maximum is not reserved
-    #[arg(long, value_name = "SIZE", value_parser = parse::max_memory)]
-    pub max_memory: Option<u64>,
-    /// Boot this kernel directly: a bzImage (a distribution's vmlinuz) or an ELF image with a PVH entry point, as
-    /// an absolute path on the shared storage [default: firmware boots the first bootable disk]
-    #[arg(long, value_name = "PATH")]
-    pub kernel: Option<PathBuf>,
-    /// Initial RAM disk for --kernel, as an absolute path on the shared storage
-    #[arg(long, value_name = "PATH")]
-    pub initrd: Option<PathBuf>,
-    /// Kernel command line, for --kernel
-    #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
-    pub cmdline: Option<String>,
-    /// CPU model: common, host, x86-64-v2, x86-64-v3 or x86-64-v4 [default: common]
-    ///
-    /// `common` exposes the CPU features that all of the VM's possible owners support. `host` exposes all features
-    /// of the node on which the VM starts. An x86-64 level exposes at most the features of that level.
-    ///
-    /// CPU features are fixed at boot. The VM can migrate to, or be restored on, only nodes that support all of
-    /// them. `bell node show` shows a node's CPU, and `bell explain vm` shows which features a node lacks.
-    #[arg(long, value_name = "MODEL", value_parser = parse::cpu)]
-    pub cpu: Option<CpuModel>,
     /// SMBIOS OEM string (type 11), for passing first-boot settings to the guest; can be repeated
     #[arg(long = "oem-string", value_name = "TEXT")]
     pub oem_strings: Vec<String>,
@@ -98,25 +62,11 @@ pub struct CreateArgs {
     /// Possible owners: the only nodes that may run the VM, by name or ID [default: all nodes]
     #[arg(long = "owner", value_name = "NODE,..", value_delimiter = ',')]
     pub owners: Vec<String>,
-    /// Restart priority: VMs with a higher number are restarted first [default: 0]
-    #[arg(long, value_name = "N")]
-    pub priority: Option<u32>,
-    /// Failover policy when the VM's node fails: restart or never [default: restart]
-    #[arg(long, value_name = "POLICY", value_parser = parse::restart_policy)]
-    pub restart: Option<RestartPolicy>,
-    /// Split-brain protection when the VM's node loses its lease: storage or lease [default: storage]
-    ///
-    /// A node loses its lease when it cannot reach the controllers. With `storage`, the VM keeps running: it holds
-    /// locks on the shared storage, which prevent another node from starting it.
-    ///
-    /// With `lease`, the VM is paused when the lease expires. It is restarted elsewhere only with a fence proof
-    /// (evidence that the old node can no longer write) from a hardware watchdog, a fence device or an operator.
-    /// `bell node show` lists the fence proofs available for a node.
-    #[arg(long, value_name = "ARBITER", value_parser = parse::arbiter)]
-    pub arbiter: Option<Arbiter>,
     /// Start the VM after creating it
     #[arg(long)]
     pub start: bool,
+    #[command(flatten)]
+    pub settings: NewSettings,
     #[command(flatten)]
     pub pc: PcArgs,
     #[command(flatten)]

@@ -25,17 +25,6 @@ pub struct PcArgs {
     /// one, append it: pc-1.1 also runs on release 0.2, and pc-1.2 on 0.3.
     #[arg(long, value_name = "TYPE")]
     pub machine: Option<MachineName>,
-    /// Start only signed boot loaders, with Microsoft's keys; this selects UEFI
-    ///
-    /// The firmware has no SMM, so the guest's kernel can change the keys.
-    #[arg(long, value_name = "on|off", value_parser = parse::on_off, num_args = 0..=1, require_equals = true, default_missing_value = "on")]
-    pub secure_boot: Option<bool>,
-    /// Firmware: bios or uefi; uefi needs the package ovmf on the nodes [default: bios]
-    #[arg(long, value_name = "FIRMWARE", value_parser = parse::firmware)]
-    pub firmware: Option<Firmware>,
-    /// Graphics adapter: vga or none; `bell vm vnc` and the web console show its screen [default: none]
-    #[arg(long, value_name = "DISPLAY", value_parser = parse::display)]
-    pub display: Option<Display>,
     /// Put an ISO into the CD drive: the name of an image, or an absolute path on the shared storage
     #[arg(long, value_name = "FILE|IMAGE", value_parser = parse::cdrom)]
     pub cdrom: Option<v1::Cdrom>,
@@ -45,18 +34,12 @@ pub struct PcArgs {
     /// What the firmware tries to boot from, in order: disk, cdrom and network [default: disk,cdrom]
     #[arg(long, value_name = "DEVICE,..", value_parser = parse::boot_order)]
     pub boot_order: Option<BootOrder>,
-    /// Add a TPM 2.0; it needs the package swtpm on the nodes
-    #[arg(long, value_name = "on|off", value_parser = parse::on_off, num_args = 0..=1, require_equals = true, default_missing_value = "on")]
-    pub tpm: Option<bool>,
-    /// Offer the Hyper-V enlightenments, for Windows guests
-    #[arg(long, value_name = "on|off", value_parser = parse::on_off, num_args = 0..=1, require_equals = true, default_missing_value = "on")]
-    pub hyperv: Option<bool>,
     /// Bus of the disk that --image creates: virtio or sata [default: virtio]
     #[arg(long, value_name = "BUS", value_parser = parse::disk_bus)]
     pub disk_bus: Option<DiskBus>,
 }
 
-// The options shared by `bell vm set` and `bell vm import`. A doc comment here would become their help.
+// The settings that `bell vm import` can override. A doc comment here would become its help.
 #[derive(Args, Clone, Debug, Default)]
 pub struct PcSettings {
     /// Firmware: bios or uefi
@@ -78,11 +61,10 @@ pub struct PcSettings {
 
 impl PcSettings {
     pub fn changes(&self) -> v1::HardwareChanges {
-        let words = |order: &BootOrder| order.0.iter().map(ToString::to_string).collect();
         v1::HardwareChanges {
             firmware: self.firmware.map(|it| it.to_string()).unwrap_or_default(),
             display: self.display.map(|it| it.to_string()).unwrap_or_default(),
-            boot_order: self.boot_order.as_ref().map(|it| v1::BootOrder { devices: words(it) }),
+            boot_order: self.boot_order.as_ref().map(BootOrder::message),
             tpm: self.tpm,
             hyperv: self.hyperv,
             ..Default::default()

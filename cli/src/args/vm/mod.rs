@@ -8,6 +8,7 @@ mod monitor;
 mod profile;
 mod screen;
 mod select;
+mod settings;
 mod standby;
 
 use std::time::Duration;
@@ -22,6 +23,7 @@ pub use self::monitor::*;
 pub use self::profile::*;
 pub use self::screen::*;
 pub use self::select::*;
+pub use self::settings::*;
 pub use self::standby::*;
 use super::{ExportArgs, QuarantineArgs, SetArgs, VmFirewallArgs, VmImportArgs};
 use crate::parse;
@@ -34,13 +36,13 @@ pub enum VmCommand {
     /// `default`, and a cloud-init seed that sets its host name and SSH keys. `bell image list` shows the images.
     /// The VM stays stopped unless you give --start.
     ///
-    /// A specification file accepts the keys name, image, disk_size, storage, memory, memory_target_mib, vcpus,
-    /// kernel, initrd, cmdline, possible_owners, priority, restart, cpu, oem_strings, preferred_owners, failback,
-    /// affinity, anti_affinity, start_after, restarts, arbiter, pre_copy, downtime_ms, pool, tags, description, heartbeat_restart,
-    /// cpu_weight, cpu_limit, cloud_init (hostname, user, ssh_key_files, user_data_file, address, gateway, dns), disks
+    /// A specification file accepts the settings below as keys, such as memory, vcpus and cpu_limit, and the keys name,
+    /// image, disk_size, storage, memory_target_mib, possible_owners, oem_strings, preferred_owners,
+    /// affinity, anti_affinity, start_after, pool, tags,
+    /// cloud_init (hostname, user, ssh_key_files, user_data_file, address, gateway, dns), disks
     /// (each with size, storage, image, name, path, format, read_only, serial, on_error, discard, cache, mib_s, iops,
     /// burst_ms, slot, bus, sector_bytes), nics (network, bridge, tap, mac, vlan, mbit_s, spoofing, isolated, link, slot, model),
-    /// os, cdrom, cdrom2, disk_bus, machine_revision, max_vcpus, max_memory, clock_offset_minutes, fault_tolerance, monitor (command,
+    /// os, cdrom, cdrom2, disk_bus, machine_revision, clock_offset_minutes, fault_tolerance, monitor (command,
     /// interval, failures, start_period, restart, delays_dependents) and hardware (machine, firmware, secure_boot,
     /// display, boot_order, tpm, hyperv). Options on the command line override the file.
     #[command(after_help = "Examples:\n  \

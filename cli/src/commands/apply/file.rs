@@ -59,12 +59,12 @@ fn check(file: File, directory: &Path) -> Result<Wanted, Failure> {
             .remedy("`bell apply --help` shows an example"));
     }
     check_names("network", file.networks.iter().map(|it| it.name.as_str()))?;
-    check_names("VM", file.vms.iter().map(|it| it.name.as_deref().unwrap_or_default()))?;
+    check_names("VM", file.vms.iter().map(|it| it.rest.name.as_deref().unwrap_or_default()))?;
     check_names("backup policy", file.backup_policies.iter().map(|it| it.name.as_str()))?;
     let (mut vms, mut absent_vms) = (Vec::new(), Vec::new());
     for mut entry in file.vms {
-        let name = entry.name.clone().unwrap_or_default();
-        match entry.state.take() {
+        let name = entry.rest.name.clone().unwrap_or_default();
+        match entry.rest.state.take() {
             Some(VmState::Absent) => absent_vms.push(name),
             state => {
                 let draft = draft_from(&CreateArgs::default(), entry, directory);

@@ -51,22 +51,14 @@ pub fn changes(
         let path = compares_cd.then(|| found.of(key, cd.unwrap_or_default(), wanted))??;
         Some(v1::Cdrom { path, ..Default::default() })
     });
-    let is_secure = is.hardware.as_ref().is_some_and(|it| it.secure_boot);
     let order = found.of_lists("boot_order", has.boot_order, wanted.boot_order.clone());
     Ok(v1::HardwareChanges {
-        firmware: word(found.of("firmware", has.firmware, wanted.firmware)),
-        display: word(found.of("display", has.display, wanted.display)),
-        tpm: found.of("tpm", has.tpm, wanted.tpm),
-        hyperv: found.of("hyperv", has.hyperv, wanted.hyperv),
         boot_order: order
             .map(|it| v1::BootOrder { devices: it.iter().map(ToString::to_string).collect() }),
         cdrom,
         second_cdrom,
         machine: word(machine),
         machine_revision: new_revision.unwrap_or(0),
-        secure_boot: found.of("secure_boot", is_secure, ext.secure_boot),
-        max_vcpus: found.of("max_vcpus", is.max_vcpus, ext.max_vcpus),
-        max_memory_mib: found.of("max_memory_mib", is.max_memory_mib, ext.max_memory_mib),
         ..Default::default()
     })
 }

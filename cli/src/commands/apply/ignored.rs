@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bellwether_proto::v1;
+use bellwether_types::vm::settings::Effect;
 use serde_json::{Value, json};
 
 use crate::spec_file::Draft;
@@ -51,10 +52,14 @@ impl Ignored {
 /// settings, so those are named whether they have changed or not.
 pub fn of_vm(draft: &Draft, is: &v1::VmSpec) -> Keys {
     let first_boot = draft.cloud_init.clone().unwrap_or_default();
-    let offset = draft.spec.ext.clock_offset_minutes;
     let mut keys = Keys::new();
+    let has = is.given_settings();
+    for (setting, value) in draft.settings().without_defaults().iter() {
+        if setting.effect == Effect::Creation && has.get(setting) != Some(value) {
+            keys.insert(setting.name);
+        }
+    }
     for (key, is_ignored) in [
-        ("clock_offset_minutes", offset != 0 && offset != is.clock_offset_minutes),
         ("cloud_init.hostname", !first_boot.hostname.is_empty()),
         ("cloud_init.user", !first_boot.user.is_empty()),
         ("cloud_init.ssh_key_files", !first_boot.ssh_keys.is_empty()),

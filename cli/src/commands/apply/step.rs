@@ -1,6 +1,7 @@
 //! One change of a plan: how it is shown, and how it is carried out.
 
 use bellwether_proto::v1;
+use bellwether_types::vm::settings::Holder;
 use serde_json::{Value, json};
 
 use super::devices::{Devices, grow};
@@ -220,6 +221,7 @@ impl VmChange {
     ) -> Result<u64, Failure> {
         let cluster = on.0;
         let VmChange { mut edit, changes, mut hardware, mut devices, pool } = self;
+        vm::resolve::require_settings(cluster, &hardware.setting_values()).await?;
         let is_revised = hardware.needs_revisions()
             || vm::resolve::is_revised(&edit)
             || devices.add_disks.iter().any(|it| it.sector_bytes > 512);

@@ -4,7 +4,7 @@ use bellwether_proto::v1;
 use bellwether_schema::compare::{Differences, pairs};
 use bellwether_types::encryption::is_encrypted;
 use bellwether_types::vm::MachineType;
-use bellwether_types::{Arbiter, Failback, PreCopy};
+use bellwether_types::vm::settings::{Holder, Value, table};
 
 use super::devices::{Device, Devices, Known};
 use super::file::{Presence, Wanted, about};
@@ -193,6 +193,9 @@ fn summary(draft: &Draft) -> Vec<String> {
     lines.extend(monitor.map(|it| format!("monitor: {}", it.command())));
     let fault_tolerance = draft.edit.iter().flat_map(|edit| &edit.fault_tolerance);
     lines.extend(fault_tolerance.map(|it| format!("fault_tolerance: {it}")));
+    for (name, text) in draft.spec.ext.settings.to_texts() {
+        lines.push(format!("{name}: {text}"));
+    }
     lines
 }
 
@@ -213,40 +216,31 @@ fn change(
     }
     let devices = Devices::compare(draft, &vm, &is, known)?;
     let pc = super::hardware::changes(draft, vm.spec.as_ref().map(|_| &is), known, found)?;
-    let wanted = v1::VmSpec::from(&draft.spec);
-    let arbiter = draft.arbiter.unwrap_or(Arbiter::Storage).to_string();
-    let has_arbiter = crate::legacy::next_arbiter(&vm).to_owned();
+    let mut has = vm.next_settings();
+    let arbiter = crate::legacy::next_arbiter(&vm);
+    has.insert(&table::ARBITER, Value::Text(arbiter.to_owned()));
+    let mut settings = found.of_settings(&has, &draft.settings());
     let count = |all: &Vec<String>| format!("{} strings", all.len());
-    let hardware = v1::HardwareChanges {
-        memory_mib: found.of("memory_mib", is.memory_mib, wanted.memory_mib),
-        vcpus: found.of("vcpus", is.vcpus, wanted.vcpus),
-        kernel: found.of("kernel", is.kernel, wanted.kernel),
-        initrd: found.of("initrd", is.initrd, wanted.initrd),
-        cmdline: found.of("cmdline", is.cmdline, wanted.cmdline),
-        cpu: found.of("cpu", is.cpu, wanted.cpu).unwrap_or_default(),
-        arbiter: found.of("arbiter", has_arbiter, arbiter).unwrap_or_default(),
+    let strings = draft.spec.options.oem_strings.clone();
+    let mut hardware = v1::HardwareChanges {
         oem_strings: found
-            .shown_as("oem_strings", is.oem_strings, wanted.oem_strings, count)
+            .shown_as("oem_strings", is.oem_strings, strings, count)
             .map(|strings| v1::OemStrings { strings }),
         ..pc
     };
     let mut owners = owner_numbers(&draft.owners, nodes)?;
     owners.sort_unstable();
     owners.dedup();
-    let changes = v1::VmChanges {
+    let mut changes = v1::VmChanges {
         possible_owners: found
             .of_lists("possible_owners", is.possible_owners, owners)
             .map(node_list),
-        priority: found.of("priority", is.priority, wanted.priority),
-        restart: found.of("restart", is.restart, wanted.restart).unwrap_or_default(),
-        memory_target_mib: found.of(
-            "memory_target_mib",
-            is.memory_target_mib,
-            wanted.memory_target_mib,
-        ),
         ..rules(draft.rules.clone(), vm.rules.clone().unwrap_or_default(), nodes, found)?
     };
-    let edit = profile(draft.edit.clone().unwrap_or_default(), &vm, found);
+    let mut edit = profile(draft.edit.clone().unwrap_or_default(), &vm, found);
+    hardware.take_settings(&mut settings);
+    changes.take_settings(&mut settings);
+    edit.take_settings(&mut settings);
     // If the applied file sets no `pool`, leave the VM in its current pool. The cluster may have chosen that pool by
     // itself, as it does for a user who may create VMs in only one pool.
     let pool = draft.pool.clone().and_then(|pool| found.of("pool", vm.pool, pool));
@@ -263,7 +257,6 @@ fn rules(
     nodes: &[v1::Node],
     found: &mut Differences,
 ) -> Result<v1::VmChanges, Failure> {
-    let or = |word: String, default: String| if word.is_empty() { default } else { word };
     let sorted = |mut names: Vec<String>| {
         names.sort_unstable();
         names.dedup();
@@ -273,19 +266,10 @@ fn rules(
     let after = sorted(wanted.start_after.unwrap_or_default().vms);
     let groups = wanted.anti_affinity.unwrap_or_default().groups;
     let affinity = wanted.affinity.unwrap_or_default().groups;
-    let limit = v1::RestartLimit { times: is.restarts_max, period_s: is.restarts_period_s };
-    let wanted_limit = wanted.restart_limit.filter(|it| it.times > 0).unwrap_or_default();
-    let show_limit = |it: &v1::RestartLimit| match it.times {
-        0 => String::new(),
-        times => format!("{times}/{}s", it.period_s),
-    };
-    let failback = or(wanted.failback, Failback::default().to_string());
-    let pre_copy = or(wanted.pre_copy, PreCopy::default().as_str().into());
     Ok(v1::VmChanges {
         preferred_owners: found
             .of_lists("preferred_owners", is.preferred_owners, preferred)
             .map(node_list),
-        failback: found.of("failback", is.failback, failback).unwrap_or_default(),
         anti_affinity: found
             .shown_as("anti_affinity", is.anti_affinity, groups, pairs)
             .map(|groups| v1::Groups { groups }),
@@ -295,9 +279,6 @@ fn rules(
         start_after: found
             .of_lists("start_after", sorted(is.start_after), after)
             .map(|vms| v1::VmNames { vms }),
-        restart_limit: found.shown_as("restarts", limit, wanted_limit, show_limit),
-        pre_copy: found.of("pre_copy", is.pre_copy, pre_copy).unwrap_or_default(),
-        downtime_ms: found.of("downtime_ms", is.downtime_ms, wanted.downtime_ms.unwrap_or(0)),
         ..Default::default()
     })
 }
@@ -305,28 +286,12 @@ fn rules(
 fn profile(wanted: v1::EditVmRequest, vm: &v1::Vm, found: &mut Differences) -> v1::EditVmRequest {
     let remove_tags =
         vm.tags.keys().filter(|it| !wanted.set_tags.contains_key(*it)).cloned().collect();
-    let heartbeat_s = wanted.heartbeat_restart_s.unwrap_or(0);
-    let cpu_limit = wanted.cpu_limit_percent.unwrap_or(0);
-    let or_off = |word: &str| if word.is_empty() { "off" } else { word }.to_owned();
     v1::EditVmRequest {
         remove_tags,
         monitor: monitor(wanted.monitor, vm, found),
         set_tags: found
             .shown_as("tags", vm.tags.clone(), wanted.set_tags, pairs)
             .unwrap_or_default(),
-        description: found.of(
-            "description",
-            vm.description.clone(),
-            wanted.description.unwrap_or_default(),
-        ),
-        heartbeat_restart_s: found.of("heartbeat_restart", vm.heartbeat_restart_s, heartbeat_s),
-        cpu_weight: found.of("cpu_weight", vm.cpu_weight, wanted.cpu_weight.unwrap_or(0)),
-        fault_tolerance: found.of(
-            "fault_tolerance",
-            or_off(&vm.fault_tolerance),
-            or_off(&wanted.fault_tolerance.unwrap_or_default()),
-        ),
-        cpu_limit_percent: found.of("cpu_limit", vm.cpu_limit_percent, cpu_limit),
         ..Default::default()
     }
 }

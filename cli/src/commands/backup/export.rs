@@ -123,6 +123,9 @@ fn write_sparse(file: &File, offset: u64, data: &[u8]) -> io::Result<()> {
 /// The VM in the format of `bell vm create --file`. Possible and preferred owners are left out, because their node IDs
 /// are valid in only one cluster.
 fn specification(vm: &v1::BackedUpVm, directory: &Path) -> Value {
+    let mut recovered = vm.clone();
+    recovered.recover_named_settings();
+    let vm = &recovered;
     // Name every field, so that adding one fails to compile until someone decides how to export it (ADR 0053).
     #[rustfmt::skip]
     let v1::BackedUpVm {

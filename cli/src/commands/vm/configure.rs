@@ -17,19 +17,20 @@ use crate::parse::{DiskArg, DiskSource};
 
 pub async fn set(session: &Session<'_>, args: &SetArgs) -> Result<(), Failure> {
     let vm = &args.vm;
-    let (changes, hardware) = (args.changes(), args.hardware.changes());
+    let (changes, hardware) = (args.changes(), args.hardware_changes());
     let name = args.name.clone().unwrap_or_default();
     let sets_nothing = changes == v1::VmChanges::default()
         && hardware == v1::HardwareChanges::default()
         && name.is_empty();
     let request =
         v1::SetVmRequest { vm: vm.clone(), changes: Some(changes), hardware: Some(hardware), name };
-    let edit = args.edit.request(vm);
+    let edit = args.edit();
     if sets_nothing && edit.is_none() {
         return Err(Failure::usage(format!("no changes specified for VM {vm}"))
             .remedy("`bell vm set --help` lists the settings"));
     }
     let cluster = session.cluster()?;
+    resolve::require_settings(&cluster, &args.settings.0).await?;
     let reply = match edit {
         None => set_vm(&cluster, request).await?,
         Some(edit) if sets_nothing => edit_vm(&cluster, edit).await?,

@@ -3,6 +3,7 @@
 use bellwether_proto::v1;
 use bellwether_types::text::excerpt;
 use bellwether_types::vm::NicSpec;
+use bellwether_types::vm::settings::{Home, Values};
 
 use super::get_to;
 use crate::client::{Cluster, Networks};
@@ -68,8 +69,19 @@ pub async fn create_request(
         arbiter: draft.arbiter.map(|arbiter| arbiter.to_string()).unwrap_or_default(),
         pool: draft.pool.clone().unwrap_or_default(),
     };
+    require_settings(cluster, &draft.spec.ext.settings).await?;
     let are_used = request.needs_revisions() || draft.edit.as_ref().is_some_and(is_revised);
     require_revisions(cluster, are_used).await.map(|()| request)
+}
+
+/// Refuses named settings that the cluster does not have yet. A leader of release 0.3 would silently ignore them.
+pub async fn require_settings(cluster: &Cluster, values: &Values) -> Result<(), Failure> {
+    let Some(setting) = values.newest().filter(|it| it.home == Home::Named) else { return Ok(()) };
+    if crate::commands::access::current_session(cluster).await?.cluster_version < setting.version {
+        let message = format!("the {} needs cluster version {}", setting.label, setting.version);
+        return Err(Failure::new(Exit::Conflict, message).remedy("upgrade all controllers"));
+    }
+    Ok(())
 }
 
 /// Whether an edit has a setting that release 0.2 lacks.

@@ -18,6 +18,7 @@ pub(crate) mod plan;
 mod room;
 
 use bellwether_types::capability::{FAULT_TOLERANCE, STANDBY};
+use bellwether_types::vm::settings::{Field, Value};
 use bellwether_types::{
     Arbiter, Epoch, NodeId, RestartPolicy, StandbyReport, SyncState, TaskId, VmState,
 };
@@ -59,6 +60,16 @@ impl FaultTolerance {
 
     pub fn is_on(self) -> bool {
         self != Self::Off
+    }
+}
+
+impl Field for FaultTolerance {
+    fn to_value(&self) -> Option<Value> {
+        Some(Value::Text(self.as_str().into()))
+    }
+
+    fn from_value(value: &Value) -> Option<Self> {
+        Self::from_word(&String::from_value(value)?)
     }
 }
 

@@ -7,13 +7,16 @@
 //!       the record in a backup or a replica
 //! ```
 //!
-//! Every destructuring pattern here names all fields, so that a new field does not compile until someone has decided
-//! whether copies keep it. The table "What copies keep" in `docs/reference/vm-specification.md` shows the decisions.
+//! The table of settings says which copies keep a plain setting. For the rest, every destructuring pattern here names
+//! all fields, so that a new field does not compile until someone has decided whether copies keep it. The table "What
+//! copies keep" in `docs/reference/vm-specification.md` shows the decisions.
 
 use core::net::Ipv4Addr;
 use std::collections::BTreeMap;
 
 use bellwether_types::network::FirewallRule;
+pub use bellwether_types::vm::settings::Purpose;
+use bellwether_types::vm::settings::{Effect, Holder, Setting, Values, table};
 use bellwether_types::vm::{Spec, VmSpec};
 use bellwether_types::{Arbiter, Mac, VmId, VmRules};
 
@@ -22,23 +25,7 @@ use super::monitor::Monitor;
 use super::profile::{Attachment, Profile, Quarantine};
 use crate::network::PortForward;
 use crate::placement::affinity::Groups;
-use crate::standby::FaultTolerance;
 use crate::state::{State, Vm};
-
-/// Why a VM is made from a definition.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Purpose {
-    /// A new VM that exists alongside its source.
-    Clone,
-    /// The same VM, restored from a backup.
-    Restore,
-    /// A new VM, restored from a backup.
-    RestoreAs,
-    /// The same VM at the other site.
-    Replica,
-    /// A copy for a test failover or a restore test. Backup policies, and the placement rules of other VMs, must ignore it.
-    Test,
-}
 
 #[derive(Clone, PartialEq, Debug)]
 pub struct Definition {
@@ -49,13 +36,10 @@ pub struct Definition {
     pub affinity: Groups,
     pub arbiter: Arbiter,
     pub tags: BTreeMap<String, String>,
-    pub description: String,
     pub values: BTreeMap<String, String>,
-    pub heartbeat_restart_s: u32,
     pub monitor: Option<Monitor>,
-    pub fault_tolerance: FaultTolerance,
-    pub cpu_weight: u32,
-    pub cpu_limit_percent: u32,
+    /// The plain settings that a [`Profile`] holds.
+    pub profile_settings: Values,
     /// One for each of `spec.nics`.
     pub nics: Vec<NicSettings>,
     pub forwards: Vec<Forward>,
@@ -100,8 +84,9 @@ impl Definition {
         } = vm;
         #[rustfmt::skip]
         let Profile {
-            tags, description, values, heartbeat_restart_s, quarantine, pool, cpu_weight, cpu_limit_percent, affinity,
-            generation_seed, monitor, fault_tolerance,
+            tags, values, quarantine, pool, affinity, generation_seed, monitor,
+            // These fields are plain settings.
+            description: _, heartbeat_restart_s: _, cpu_weight: _, cpu_limit_percent: _, fault_tolerance: _,
             // These fields are read separately, for each NIC.
             attachments: _, firewalls: _,
             // These fields describe the VM's files in this cluster.
@@ -127,30 +112,44 @@ impl Definition {
             affinity: affinity.clone(),
             arbiter: *arbiter,
             tags: tags.clone(),
-            description: description.clone(),
             values: values.clone(),
-            heartbeat_restart_s: *heartbeat_restart_s,
-            cpu_weight: *cpu_weight,
-            cpu_limit_percent: *cpu_limit_percent,
+            profile_settings: profile.setting_values(),
             nics: hardware::addresses(vm).into_iter().map(nic).collect(),
             forwards: state.forwards_to(*id),
             quarantine: quarantine.clone(),
             pool: pool.clone(),
             generation_seed: *generation_seed,
             monitor: monitor.clone(),
-            fault_tolerance: *fault_tolerance,
         }
     }
 
     /// Removes the settings that a copy for this purpose does not keep.
     pub fn for_purpose(self, purpose: Purpose) -> Self {
+        self.with_plain_settings_for(purpose).with_other_settings_for(purpose)
+    }
+
+    /// Resets the plain settings that a copy for this purpose does not keep.
+    pub fn with_plain_settings_for(mut self, purpose: Purpose) -> Self {
+        let mut defaults = Values::default();
+        for setting in table::ALL.iter().filter(|it| !it.kept_by.contains(&purpose)) {
+            defaults.insert(setting, setting.default_value());
+        }
+        self.spec.take_settings(&mut defaults);
+        self.rules.take_settings(&mut defaults);
+        self.arbiter.take_settings(&mut defaults);
+        self.profile_settings.extend(defaults);
+        self
+    }
+
+    /// Removes the addresses, lists and maps that a copy for this purpose does not keep.
+    pub fn with_other_settings_for(self, purpose: Purpose) -> Self {
         fn only_if<T: Default>(is_kept: bool, value: T) -> T {
             if is_kept { value } else { T::default() }
         }
         #[rustfmt::skip]
         let Self {
-            mut spec, changes, rules, affinity, arbiter, tags, description, values, heartbeat_restart_s, cpu_weight,
-            cpu_limit_percent, mut nics, forwards, quarantine, pool, generation_seed, monitor, fault_tolerance,
+            mut spec, changes, rules, affinity, arbiter, tags, values, profile_settings, mut nics, forwards,
+            quarantine, pool, generation_seed, monitor,
         } = self;
         let is_new_guest = matches!(purpose, Purpose::Clone | Purpose::RestoreAs);
         let is_production = purpose != Purpose::Test;
@@ -158,21 +157,22 @@ impl Definition {
             nic.mac = only_if(!is_new_guest, Some(settings.mac));
             settings.address = only_if(!is_new_guest, settings.address);
         }
-        spec.priority = only_if(is_production, spec.priority);
+        let rules = VmRules {
+            preferred_owners: only_if(is_production, rules.preferred_owners),
+            anti_affinity: only_if(is_production, rules.anti_affinity),
+            start_after: only_if(is_production, rules.start_after),
+            ..rules
+        };
         Self {
             spec,
             changes: only_if(purpose == Purpose::Replica, changes),
-            rules: VmRules { restart_limit: rules.restart_limit, ..only_if(is_production, rules) },
+            rules,
             affinity: only_if(is_production, affinity),
-            arbiter: if is_production { arbiter } else { Arbiter::Storage },
+            arbiter,
             tags: only_if(is_production, tags),
             monitor: only_if(is_production, monitor),
-            fault_tolerance: only_if(is_production, fault_tolerance),
-            description,
             values,
-            heartbeat_restart_s,
-            cpu_weight,
-            cpu_limit_percent,
+            profile_settings,
             nics,
             // Only a restore of the same VM keeps the forwarded ports: a port can belong to only one VM, and one site
             // must not open ports at another site.
@@ -189,14 +189,14 @@ impl Definition {
     pub fn into_vm(self, id: VmId) -> (Vm, Vec<Forward>) {
         #[rustfmt::skip]
         let Self {
-            spec, changes, rules, affinity, arbiter, tags, description, values, heartbeat_restart_s, cpu_weight,
-            cpu_limit_percent, nics, forwards, quarantine, pool, generation_seed, monitor, fault_tolerance,
+            spec, changes, rules, affinity, arbiter, tags, values, mut profile_settings, nics, forwards, quarantine,
+            pool, generation_seed, monitor,
         } = self;
         #[rustfmt::skip]
-        let profile = Profile {
-            tags, description, values, heartbeat_restart_s, quarantine, pool, cpu_weight, cpu_limit_percent, affinity,
-            generation_seed, monitor, fault_tolerance, ..Profile::default()
+        let mut profile = Profile {
+            tags, values, quarantine, pool, affinity, generation_seed, monitor, ..Profile::default()
         };
+        profile.take_settings(&mut profile_settings);
         let mut vm = Vm { arbiter, changes, profile, ..Vm::new(id, spec, rules, 0) };
         for (mac, nic) in hardware::addresses(&vm).into_iter().zip(nics) {
             let NicSettings { mac: _, network, address, firewall } = nic;
@@ -213,8 +213,8 @@ impl Definition {
 }
 
 impl Vm {
-    /// An earlier specification, such as that of a checkpoint, with the VM's current name and placement settings.
-    /// Everything outside the specification stays current too.
+    /// An earlier specification, such as that of a checkpoint, with the VM's current name, placement settings and
+    /// live named settings. Everything outside the specification stays current too.
     pub fn spec_of(&self, then: &Spec) -> Spec {
         #[rustfmt::skip]
         let VmSpec {
@@ -222,7 +222,12 @@ impl Vm {
             // These fields keep their earlier values, because the guest's memory depends on them.
             vcpus: _, memory_mib: _, kernel: _, initrd: _, cmdline: _, disks: _, nics: _, options: _,
         } = self.spec.base.clone();
-        then.clone().map(|it| VmSpec { name, possible_owners, priority, restart, ..it })
+        let mut spec =
+            then.clone().map(|it| VmSpec { name, possible_owners, priority, restart, ..it });
+        for setting in Setting::named().filter(|it| it.effect == Effect::Live) {
+            spec.set_setting(setting, &self.spec.ext.settings.get_or_default(setting));
+        }
+        spec
     }
 }
 
@@ -241,6 +246,7 @@ impl HardwareChange {
             Self::Machine(_) | Self::Revision(_) | Self::MaxVcpus(_) | Self::MaxMemoryMib(_) => {
                 true
             }
+            Self::Setting(_) => true,
             // A balloon target applies at once, so it is never pending.
             Self::MemoryTarget(_) => false,
         }

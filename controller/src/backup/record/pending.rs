@@ -25,6 +25,7 @@ pub fn encode(changes: Vec<HardwareChange>) -> (Option<v1::HardwareChanges>, Vec
             To::OemStrings(strings) => it.oem_strings = Some(v1::OemStrings { strings }),
             To::RemoveNic(mac) => it.remove_nics.push(mac.to_string()),
             To::Display(display) => it.display = display.to_string(),
+            To::Setting(new) => _ = it.settings.insert(new.setting.name.into(), new.text()),
             To::Hyperv(has) => it.hyperv = Some(has),
             To::BootOrder(order) => {
                 let devices = order.iter().map(|device| device.as_str().to_owned()).collect();

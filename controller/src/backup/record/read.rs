@@ -4,15 +4,17 @@
 use std::collections::BTreeSet;
 use std::str::FromStr;
 
-use bellwether_core::version::{BY_ID, REVISIONS, THIRD_REVISION};
+use bellwether_core::version::{BY_ID, CATALOG, REVISIONS, THIRD_REVISION};
 use bellwether_core::vm::definition::{Definition, Forward, NicSettings, Purpose};
 use bellwether_core::vm::hardware::drives::is_cd;
+use bellwether_core::vm::hardware::named_settings;
 use bellwether_core::vm::profile::{Edit, Profile, Quarantine};
 use bellwether_core::{State, Vm};
 use bellwether_proto::{rules, v1};
 use bellwether_types::network::RULES_MAX;
 use bellwether_types::text::excerpt;
-use bellwether_types::vm::{NicSpec, Spec};
+use bellwether_types::vm::settings::{Holder, Values};
+use bellwether_types::vm::{NicSpec, Revision, Spec};
 use bellwether_types::{Arbiter, NodeId, VmId, VmRules};
 
 use super::{QUARANTINE_RULES, WITHOUT_NICS, pending};
@@ -36,12 +38,13 @@ pub enum Nics {
 }
 
 /// Returns the VM that a restore creates, the ports to forward to it, and notes on the settings that could not be
-/// restored. See [`read`].
+/// restored. `purpose` decides about the plain settings, and `nics` about the addresses. See [`read`].
 pub fn revive(
     state: &State,
     record: &v1::BackedUpVm,
     (id, name): (VmId, &str),
     nics: Nics,
+    purpose: Purpose,
 ) -> Result<(Vm, Vec<Forward>, Vec<String>), Error> {
     let mut record = record.clone();
     if nics == Nics::Omitted {
@@ -59,8 +62,9 @@ pub fn revive(
     if !definition.changes.is_empty() || !record.other_pending.is_empty() {
         notes.push("hardware changes that were pending at the backup were dropped".into());
     }
-    let purpose = if nics == Nics::OldAddresses { Purpose::Restore } else { Purpose::RestoreAs };
-    let mut definition = definition.for_purpose(purpose);
+    let for_nics = if nics == Nics::OldAddresses { Purpose::Restore } else { Purpose::RestoreAs };
+    let mut definition =
+        definition.with_plain_settings_for(purpose).with_other_settings_for(for_nics);
     for NicSettings { network, address, .. } in &mut definition.nics {
         let overlay = state.network(network).ok().and_then(|it| it.overlay.as_ref());
         // Request the old IP address only at cluster version `BY_ID` or later. From that version on, the commit assigns
@@ -80,16 +84,19 @@ pub fn revive(
 /// Reads the VM definition that a backup or replica stores (its record), and resolves its references in this cluster. A
 /// malformed record gives DATA_LOSS, whose message is a sentence fragment for the caller to complete.
 pub fn read(state: &State, record: &v1::BackedUpVm, name: &str) -> Result<Recorded, Error> {
+    let mut whole = record.clone();
+    whole.recover_named_settings();
     #[rustfmt::skip]
     let v1::BackedUpVm {
-        spec, rules, arbiter, tags, description, values, heartbeat_restart_s, cpu_weight, cpu_limit_percent, networks,
-        disks, cluster_id, quarantined, pending, forwards, start_after_ids, generation_seed, monitor,
-        fault_tolerance,
+        spec, rules, arbiter, tags, values, networks, disks, cluster_id, quarantined, pending, forwards,
+        start_after_ids, generation_seed, monitor,
+        // `profile_settings(record)` reads these fields below.
+        description: _, heartbeat_restart_s: _, cpu_weight: _, cpu_limit_percent: _, fault_tolerance: _,
         // `quarantine(record)` reads this field below.
         quarantine_allow: _,
         // The caller handles the remaining fields.
         cdrom: _, second_cdrom: _, is_complete: _, other_pending: _, peer_name: _,
-    } = record.clone();
+    } = whole;
     let mut spec = Spec::try_from(v1::VmSpec { name: name.into(), ..spec.unwrap_or_default() })?;
     if disks.len() != spec.disks.len() || networks.len() != spec.nics.len() {
         return Err(Error::damaged("its lists of disks or NICs differ"));
@@ -97,16 +104,6 @@ pub fn read(state: &State, record: &v1::BackedUpVm, name: &str) -> Result<Record
     if spec.disks.iter().any(is_cd) {
         return Err(Error::damaged("it has a CD among its files"));
     }
-    let fault_tolerance = crate::vms::standby::setting(&fault_tolerance)
-        .map_err(|_| invalid("its fault tolerance"))?;
-    if state.version < REVISIONS
-        && (spec.is_revised() || monitor.is_some() || fault_tolerance.is_on())
-    {
-        return Err(Error::refused(format!(
-            "VM {name} needs cluster version {REVISIONS}; upgrade all controllers"
-        )));
-    }
-    check_revision(state, &spec)?;
     let (old_rules, mut notes) = (rules.unwrap_or_default(), Vec::new());
     let start_after = dependencies(state, &old_rules.start_after, &start_after_ids, &mut notes);
     let mut rules = read_rules(&old_rules, start_after)?;
@@ -128,33 +125,60 @@ pub fn read(state: &State, record: &v1::BackedUpVm, name: &str) -> Result<Record
         affinity: rules::affinity(v1::Groups { groups: old_rules.affinity })?,
         arbiter: Arbiter::from_word(&arbiter).ok_or_else(|| invalid("its arbiter"))?,
         tags,
-        description,
         values,
-        heartbeat_restart_s,
-        cpu_weight,
-        cpu_limit_percent,
+        profile_settings: profile_settings(record)?,
         forwards: forwards.into_iter().map(read_forward).collect::<Result<_, _>>()?,
         quarantine: quarantine(record)?,
         pool: String::new(),
         monitor: monitor.map(|it| crate::vms::monitor::merged(None, it)).transpose()?,
         generation_seed,
-        fault_tolerance,
     };
+    check_version(state, &definition)?;
     check_limits(&definition).map(|()| Recorded { definition, notes })
+}
+
+/// The recorded plain settings that a profile holds.
+fn profile_settings(record: &v1::BackedUpVm) -> Result<Values, Error> {
+    let (mut profile, mut recorded) = (Profile::default(), record.setting_values());
+    profile.take_settings(&mut recorded);
+    if let Some((setting, _)) = recorded.iter().next() {
+        return Err(invalid(&format!("its {}", setting.label)));
+    }
+    Ok(profile.setting_values())
+}
+
+/// Refuses a definition with a setting that not all of this cluster's controllers can keep.
+fn check_version(state: &State, definition: &Definition) -> Result<(), Error> {
+    let Definition { spec, changes, monitor, profile_settings, .. } = definition;
+    let mut settings = spec.setting_values();
+    settings.extend(profile_settings.clone());
+    let mut needed = settings.without_defaults().min_version();
+    needed = needed.max(named_settings(changes).min_version());
+    if spec.is_revised() || monitor.is_some() {
+        needed = needed.max(REVISIONS);
+    }
+    if spec.ext.revision >= Revision::Third {
+        needed = needed.max(THIRD_REVISION);
+    }
+    // Every cluster that has records has the settings of version `CATALOG`.
+    if needed > state.version.max(CATALOG) {
+        return Err(Error::refused(format!(
+            "VM {} needs cluster version {needed}; upgrade all controllers",
+            spec.name
+        )));
+    }
+    Ok(())
 }
 
 /// Checks a recorded definition against the same limits as an operator's edit.
 fn check_limits(definition: &Definition) -> Result<(), Error> {
-    let edit = Edit {
+    let mut edit = Edit {
         set_tags: definition.tags.clone(),
-        description: Some(definition.description.clone()),
         set_values: definition.values.clone(),
-        heartbeat_restart_s: Some(definition.heartbeat_restart_s),
-        cpu_weight: Some(definition.cpu_weight),
-        cpu_limit_percent: Some(definition.cpu_limit_percent),
         monitor: definition.monitor.clone(),
         ..Edit::default()
     };
+    edit.take_settings(&mut definition.profile_settings.clone());
     Profile::default().edited(edit).map(drop).map_err(refusal)
 }
 
@@ -240,15 +264,4 @@ fn parse<T: FromStr>(text: &str, what: &str) -> Result<T, Error> {
 
 fn invalid(what: &str) -> Error {
     Error::damaged(format!("{what} is invalid"))
-}
-
-fn check_revision(state: &State, spec: &Spec) -> Result<(), Error> {
-    if state.version < THIRD_REVISION && spec.ext.revision >= bellwether_types::vm::Revision::Third
-    {
-        return Err(Error::refused(format!(
-            "VM {} needs cluster version {THIRD_REVISION}; upgrade all controllers",
-            spec.name
-        )));
-    }
-    Ok(())
 }

@@ -4,8 +4,9 @@ use bellwether_core::standby::FaultTolerance;
 use bellwether_core::state::{Cluster, Index};
 use bellwether_core::vm::definition::Purpose;
 use bellwether_core::vm::monitor::Monitor;
-use bellwether_core::vm::profile::{Attachment, Quarantine};
+use bellwether_core::vm::profile::{Attachment, Edit, Profile, Quarantine};
 use bellwether_core::{HardwareChange, Node, version};
+use bellwether_types::vm::settings::{Assignment, Setting, Values};
 use bellwether_types::vm::{
     BootDevice, Display, Firmware, Hardware, MachineType, NicSpec, Revision, VmOptions, VmSpec,
 };
@@ -72,7 +73,8 @@ fn only_writable_disks_are_read_through_the_vmm() {
 fn under_its_old_name_a_vm_keeps_its_rules_and_addresses() {
     let (state, old) = (cluster(1, "br0"), web());
     let (new, _, notes) =
-        revive(&state, &of(&state, &old), (id(8), "web"), Nics::OldAddresses).unwrap();
+        revive(&state, &of(&state, &old), (id(8), "web"), Nics::OldAddresses, Purpose::Restore)
+            .unwrap();
     assert_eq!(new.spec.nics[0].mac, Some(Mac::of(old.id, 0)));
     assert_eq!(new.spec.map(|it| VmSpec { nics: old.spec.nics.clone(), ..it }), old.spec);
     assert_eq!(new.profile, old.profile);
@@ -82,14 +84,17 @@ fn under_its_old_name_a_vm_keeps_its_rules_and_addresses() {
 #[test]
 fn a_restore_in_another_cluster_drops_owner_nodes_and_remaps_bridges() {
     let (record, mut other) = (of(&cluster(1, "br0"), &web()), cluster(2, "br9"));
-    let (new, _, notes) = revive(&other, &record, (id(8), "copy"), Nics::NewAddresses).unwrap();
+    let (new, _, notes) =
+        revive(&other, &record, (id(8), "copy"), Nics::NewAddresses, Purpose::RestoreAs).unwrap();
     assert!(new.spec.possible_owners.is_empty() && new.rules.preferred_owners.is_empty());
     assert_eq!((&new.spec.nics, notes.len()), (&vec![NicSpec::on("br9")], 1));
     assert_eq!(new.profile.firewall(Mac::of(id(8), 0)).len(), 1);
     other.catalog.networks.clear();
-    let refused = revive(&other, &record, (id(8), "web"), Nics::OldAddresses).unwrap_err();
+    let refused =
+        revive(&other, &record, (id(8), "web"), Nics::OldAddresses, Purpose::Restore).unwrap_err();
     assert!(refused.message().contains("--no-nics"), "{refused}");
-    let (bare, ..) = revive(&other, &record, (id(8), "web"), Nics::Omitted).unwrap();
+    let (bare, ..) =
+        revive(&other, &record, (id(8), "web"), Nics::Omitted, Purpose::Restore).unwrap();
     assert!(bare.spec.nics.is_empty() && bare.profile.firewalls.is_empty());
 }
 
@@ -148,17 +153,13 @@ fn with_every_setting() -> (State, Definition) {
     let definition = Definition {
         spec: with_every_extension(spec),
         monitor: Some(Monitor { command: "true".into(), restart: true, ..Monitor::default() }),
-        fault_tolerance: FaultTolerance::Drop,
+        profile_settings: profile_settings(FaultTolerance::Drop),
         changes: every_portable_change(mac),
         rules,
         affinity: [("near".into(), Strength::Soft)].into(),
         arbiter: Arbiter::Lease,
         tags: [("tier".into(), "web".into())].into(),
-        description: "the shop".into(),
         values: [("role".into(), "front".into())].into(),
-        heartbeat_restart_s: 30,
-        cpu_weight: 200,
-        cpu_limit_percent: 150,
         nics: vec![NicSettings { mac, network: "lan".into(), address, firewall }],
         forwards: vec![Forward { network: "lan".into(), is_udp: true, port: 53, to_port: 5353 }],
         quarantine: Some(Quarantine { allow: vec!["10.0.5.0/24".parse().unwrap()] }),
@@ -179,6 +180,18 @@ fn with_every_setting() -> (State, Definition) {
     let overlay = state.catalog.networks.get_mut("lan").unwrap().overlay.as_mut().unwrap();
     overlay.forwards.push(PortForward { is_udp: true, port: 53, vm: id(7), to_port: 5353 });
     (state, definition)
+}
+
+fn profile_settings(fault_tolerance: FaultTolerance) -> Values {
+    let profile = Profile {
+        description: "the shop".into(),
+        heartbeat_restart_s: 30,
+        cpu_weight: 200,
+        cpu_limit_percent: 150,
+        fault_tolerance,
+        ..Profile::default()
+    };
+    profile.setting_values()
 }
 
 fn every_portable_change(mac: Mac) -> Vec<HardwareChange> {
@@ -268,13 +281,14 @@ fn clone_and_restore_keep_the_documented_settings() {
         Vm { spec: db.spec.clone().map(|it| VmSpec { name: "old".into(), ..it }), ..db.clone() },
     );
     add(&mut state, Vm { id: id(9), ..db });
-    let (copy, forwards, _) = revive(&state, &record, (id(8), "web"), Nics::NewAddresses).unwrap();
+    let (copy, forwards, _) =
+        revive(&state, &record, (id(8), "web"), Nics::NewAddresses, Purpose::RestoreAs).unwrap();
     assert_eq!(
         (definition(&copy), forwards),
         (Definition { pool: String::new(), ..new_guest }, Vec::new())
     );
     let (again, forwards, notes) =
-        revive(&state, &record, (id(8), "web"), Nics::OldAddresses).unwrap();
+        revive(&state, &record, (id(8), "web"), Nics::OldAddresses, Purpose::Restore).unwrap();
     assert_eq!(
         (definition(&again), forwards),
         (Definition { pool: String::new(), ..stopped }, all.forwards)
@@ -292,7 +306,8 @@ fn uefi_and_boot_order_are_preserved_for_a_vm_without_a_kernel() {
     (hardware.firmware, hardware.boot_order) = (Firmware::Uefi, vec![BootDevice::Network]);
     let (hardware, record) = (hardware.clone(), record_of_web(&state));
     let clone = definition(&state.vms[&id(7)]).for_purpose(Purpose::Clone).into_vm(id(8)).0;
-    let restored = revive(&state, &record, (id(8), "copy"), Nics::NewAddresses).unwrap().0;
+    let restored =
+        revive(&state, &record, (id(8), "copy"), Nics::NewAddresses, Purpose::RestoreAs).unwrap().0;
     for copy in [clone, restored, arrive(&site(2), &record).0] {
         assert_eq!(copy.spec.options.hardware, hardware);
         assert!(copy.spec.ext.secure_boot && copy.spec.ext.keeps_firmware);
@@ -304,7 +319,7 @@ fn test_copy_and_checkpoint_keep_the_documented_settings() {
     let (state, all) = with_every_setting();
     let test = Definition {
         monitor: None,
-        fault_tolerance: FaultTolerance::Off,
+        profile_settings: profile_settings(FaultTolerance::Off),
         spec: all.spec.clone().map(|it| VmSpec { priority: 0, ..it }),
         changes: Vec::new(),
         rules: VmRules { restart_limit: all.rules.restart_limit, ..VmRules::default() },
@@ -410,4 +425,58 @@ fn a_pending_change_that_names_a_file_does_not_reach_the_other_site() {
     );
     record.pending = Some(v1::HardwareChanges { kernel: Some("/new".into()), ..<_>::default() });
     assert!(read(&site(2), &record, "web").is_err());
+}
+
+#[test]
+fn a_named_setting_reaches_the_copies_that_keep_it_or_the_record_is_refused() {
+    for setting in Setting::named() {
+        let (mut home, _) = with_every_setting();
+        let example = setting.parse(setting.example).unwrap();
+        home.vms.get_mut(&id(7)).unwrap().spec.set_setting(setting, &example);
+        let mut record = record_of_web(&home);
+        let refused = read(&home, &record, "web").err().unwrap();
+        assert!(refused.message().contains("needs cluster version"), "{refused}");
+        // Releases 0.2 and 0.3 make this check of a record, and their data movers drop the map.
+        let edit = Edit { set_values: record.values.clone(), ..Edit::default() };
+        assert!(Profile::default().edited(edit).is_err());
+        record.spec.as_mut().unwrap().settings.clear();
+
+        home.version = version::LATEST;
+        let away = State { version: version::LATEST, ..site(2) };
+        let clone = definition(&home.vms[&id(7)]).for_purpose(Purpose::Clone).into_vm(id(8)).0;
+        let mut copies =
+            vec![(Purpose::Clone, clone), (Purpose::Replica, arrive(&away, &record).0)];
+        for purpose in [Purpose::Restore, Purpose::RestoreAs, Purpose::Test] {
+            let revived = revive(&home, &record, (id(8), "copy"), Nics::Omitted, purpose);
+            copies.push((purpose, revived.unwrap().0));
+        }
+        for (purpose, copy) in copies {
+            let is_kept = copy.spec.ext.settings.get(setting) == Some(&example);
+            assert_eq!(is_kept, setting.kept_by.contains(&purpose), "{setting:?}, {purpose:?}");
+            assert!(copy.profile.values.keys().all(|key| !key.contains(setting.name)));
+        }
+    }
+}
+
+#[test]
+fn a_pending_named_setting_follows_a_vm_to_a_site_that_can_keep_it() {
+    for setting in Setting::named() {
+        let (mut home, _) = with_every_setting();
+        let change = Assignment::named(setting.name, setting.example).unwrap();
+        let changes = vec![HardwareChange::Setting(change)];
+        home.vms.get_mut(&id(7)).unwrap().changes = changes.clone();
+        let record = v1::BackedUpVm { pending: None, ..record_of_web(&home) };
+        assert!(read(&site(2), &record, "web").is_err());
+        let away = State { version: version::LATEST, ..site(2) };
+        assert_eq!(arrive(&away, &record).0.changes, changes);
+    }
+}
+
+#[test]
+fn a_record_with_a_setting_of_a_later_release_is_refused() {
+    let (home, _) = with_every_setting();
+    let mut record = record_of_web(&home);
+    record.spec.as_mut().unwrap().settings.insert("colour".into(), "red".into());
+    let refused = read(&home, &record, "web").err().unwrap();
+    assert!(refused.message().contains("no setting `colour`"), "{refused}");
 }

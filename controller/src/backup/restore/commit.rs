@@ -88,6 +88,7 @@ pub(super) async fn settle_after_last_leader(
                 &record,
                 (vm.id, &vm.spec.name),
                 nics(request, false),
+                super::purpose(request),
             )?;
             let settings = Settings::new(&backup, &record, None, forwards);
             notes.extend(settings.forward_ports(controller, scope, vm.id).await);

@@ -18,6 +18,7 @@ use bellwether_core::access::pools::Amounts;
 use bellwether_core::tasks::work::Target;
 use bellwether_core::{Node, State, Vm};
 use bellwether_proto::v1;
+use bellwether_types::vm::settings::Purpose;
 use bellwether_types::vm::{Hardware, Spec, VmSpec};
 use prost::Message;
 
@@ -110,6 +111,10 @@ fn nics(request: &v1::RestoreBackupRequest, is_replacing: bool) -> Nics {
     } else {
         Nics::NewAddresses
     }
+}
+
+fn purpose(request: &v1::RestoreBackupRequest) -> Purpose {
+    if request.name.is_empty() { Purpose::Restore } else { Purpose::RestoreAs }
 }
 
 fn is_instant(request: &v1::RestoreBackupRequest) -> bool {
@@ -220,7 +225,8 @@ async fn write_and_commit(
     drop((mover, turn));
     let record =
         v1::BackedUpVm::decode(opened.specification.as_slice()).map_err(record::unreadable)?;
-    let mut restore = draft_restore(controller, access, request, backup, &record, task)?;
+    let order = Order { purpose: purpose(&request), access, request, backup };
+    let mut restore = draft_restore(controller, order, &record, task)?;
     restore.notes.extend(opened.notes);
     return_to_pool(controller, &mut restore, task).await?;
     plan_files(controller, scope, &mut restore, &record, &opened.unchanged_files).await?;
@@ -242,14 +248,21 @@ async fn write_and_commit(
     Ok(restore.result())
 }
 
-fn draft_restore(
-    controller: &Controller,
+/// The backup to restore, and how.
+struct Order {
     access: Access,
     request: v1::RestoreBackupRequest,
     backup: v1::Backup,
+    purpose: Purpose,
+}
+
+fn draft_restore(
+    controller: &Controller,
+    order: Order,
     record: &v1::BackedUpVm,
     task: &Task,
 ) -> Result<Restore, Error> {
+    let Order { access, request, backup, purpose } = order;
     let state = controller.state();
     let (name, existing) = &if task.is_resumed {
         target_as_begun(&state, task)?
@@ -261,6 +274,7 @@ fn draft_restore(
         record,
         (task.new_vm_id(0), name),
         nics(&request, existing.is_some()),
+        purpose,
     );
     let (mut vm, forwards, mut notes) = revived.map_err(|error| match error.kind() {
         ErrorKind::Damaged => record::unreadable(error.message()),

@@ -198,14 +198,16 @@ impl Trial<'_> {
             copy_first: true,
             ..<_>::default()
         };
-        let mut restore =
-            draft_restore(controller, access, request, backup.clone(), &record, task)?;
-        let mut definition =
+        let order =
+            super::Order { access, request, backup: backup.clone(), purpose: Purpose::Test };
+        let mut restore = draft_restore(controller, order, &record, task)?;
+        let definition =
             Definition::of(&controller.state(), &restore.vm).for_purpose(Purpose::Test);
-        definition.description =
-            format!("A temporary copy of VM {}, for a restore test", backup.vm_name);
-        (definition.spec.restart, definition.heartbeat_restart_s) = (RestartPolicy::default(), 0);
         restore.vm = definition.into_vm(self.id).0;
+        restore.vm.spec.restart = RestartPolicy::default();
+        restore.vm.profile.heartbeat_restart_s = 0;
+        restore.vm.profile.description =
+            format!("A temporary copy of VM {}, for a restore test", backup.vm_name);
         restore.is_test = true;
         mark_test_vm(controller, &mut restore.vm, task);
         // A quarantine limits the nodes that can run the VM.

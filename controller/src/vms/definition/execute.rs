@@ -12,6 +12,7 @@ use bellwether_core::tasks::work::{Operation, Target};
 use bellwether_proto::v1;
 use bellwether_types::TaskId;
 use bellwether_types::vm::Os;
+use bellwether_types::vm::settings::Holder;
 use futures::TryStreamExt;
 use tokio::time::timeout;
 
@@ -35,7 +36,6 @@ use crate::vms::profile::edit_vm;
 use crate::vms::provision::provision_vm;
 use crate::vms::rules::set_vm;
 
-const DEFAULT_MEMORY_MIB: u64 = 1024;
 const BUSY_WAIT_MAX: Duration = Duration::from_secs(600);
 
 pub async fn run(
@@ -127,14 +127,14 @@ async fn create(
     let preset = preset.unwrap_or_default();
     let firmware =
         or(wanted.firmware(), if wanted.secure_boot() { "uefi" } else { &preset.firmware });
-    let hardware = v1::Hardware {
+    let mut hardware = v1::Hardware {
         machine: or(&plan.hardware.machine, &preset.machine).into(),
         firmware: firmware.into(),
-        display: or(wanted.display(), &preset.display).into(),
-        tpm: wanted.tpm.unwrap_or(preset.tpm),
-        secure_boot: wanted.secure_boot.unwrap_or(preset.secure_boot && firmware == "uefi"),
+        secure_boot: preset.secure_boot && firmware == "uefi",
         ..preset
     };
+    let mut settings = plan.settings;
+    hardware.take_settings(&mut settings);
     let mut disks = plan.hardware.add_disks;
     if let Some(cd) = plan.hardware.cdrom {
         let path = find_volume(controller, &requester.scope, VolumeKind::Image, &cd.image)?.path;
@@ -151,27 +151,21 @@ async fn create(
     }
     let owners =
         wanted.possible_owners.iter().map(|name| find_node(controller, name).map(|node| node.id.0));
-    let spec = v1::VmSpec {
+    let mut spec = v1::VmSpec {
         possible_owners: owners.collect::<Result<_, _>>()?,
         name: wanted.name().into(),
-        vcpus: wanted.vcpus.unwrap_or(1),
-        memory_mib: wanted.memory_mib.unwrap_or(DEFAULT_MEMORY_MIB),
-        max_vcpus: wanted.max_vcpus(),
-        max_memory_mib: wanted.max_memory_mib(),
-        kernel: wanted.kernel().into(),
-        cmdline: wanted.cmdline().into(),
-        restart: wanted.restart().into(),
-        priority: wanted.priority(),
         hardware: Some(hardware),
         disks,
         nics: plan.hardware.add_nics,
         ..Default::default()
     };
+    spec.take_settings(&mut settings.with_defaults());
     let (pool, os) = (wanted.pool().into(), wanted.os().into());
     let request = v1::ProvisionRequest {
         vm: Some(v1::CreateVmRequest {
             spec: Some(spec),
             rules: Some(plan.rules),
+            arbiter: plan.hardware.arbiter,
             pool,
             os,
             ..Default::default()

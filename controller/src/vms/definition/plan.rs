@@ -10,6 +10,7 @@ use bellwether_proto::v1;
 use bellwether_schema::compare::{Differences, pairs, spelled_out};
 use bellwether_types::encryption::is_encrypted;
 use bellwether_types::text::excerpt;
+use bellwether_types::vm::settings::{Group, Holder, Values};
 
 use crate::base::commit::require_tasks;
 use crate::base::controller::Controller;
@@ -43,6 +44,8 @@ pub struct Plan {
     pub found: Differences,
     pub problem: Option<String>,
 
+    /// The plain settings that the definition gives.
+    pub settings: Values,
     pub goal: Option<Goal>,
     pub name: Option<String>,
     pub pool: Option<String>,
@@ -127,6 +130,7 @@ impl Plan {
         if wanted.start_after.iter().any(is_id) {
             plan.problem = Some("`start_after` has an ID; give the VM's name".into());
         }
+        plan.settings = wanted.given_settings()?;
         plan.compare_settings(&wanted);
         plan.compare_lists(&wanted, rules, is_given);
         plan.compare_disks(
@@ -171,26 +175,15 @@ impl Plan {
         let pc = spec.hardware.clone().unwrap_or_default();
         self.name = of!(name, spec.name);
         self.pool = of!(pool, vm.pool);
-        self.edit.description = of!(description, vm.description);
-        self.edit.fault_tolerance = of!(fault_tolerance, or(&vm.fault_tolerance, "off"));
-        self.rules.restart = of!(restart, spec.restart).unwrap_or_default();
-        self.rules.priority = of!(priority, spec.priority);
-        self.hardware = v1::HardwareChanges {
-            vcpus: of!(vcpus, spec.vcpus),
-            memory_mib: of!(memory_mib, spec.memory_mib),
-            max_vcpus: of!(max_vcpus, spec.max_vcpus),
-            max_memory_mib: of!(max_memory_mib, spec.max_memory_mib),
-            kernel: of!(kernel, spec.kernel),
-            cmdline: of!(cmdline, spec.cmdline),
-            firmware: of!(firmware, or(&pc.firmware, "bios")).unwrap_or_default(),
-            display: of!(display, or(&pc.display, "none")).unwrap_or_default(),
-            tpm: of!(tpm, pc.tpm),
-            secure_boot: of!(secure_boot, pc.secure_boot),
-            cdrom: of!(cdrom, vm.cdrom_image)
-                .map(|image| v1::Cdrom { image, ..Default::default() }),
-            ..Default::default()
-        };
-        if needs_pc(wanted) {
+        let has = vm.next_settings();
+        let mut changes = found.of_settings(&has, &self.settings);
+        current.put_settings(has);
+        self.edit.take_settings(&mut changes);
+        self.rules.take_settings(&mut changes);
+        self.hardware.take_settings(&mut changes);
+        self.hardware.cdrom =
+            of!(cdrom, vm.cdrom_image).map(|image| v1::Cdrom { image, ..Default::default() });
+        if needs_pc(wanted, &self.settings) {
             self.hardware.machine =
                 found.of("machine", or(&pc.machine, "virt-1"), "pc-1").unwrap_or_default().into();
         }
@@ -326,11 +319,8 @@ pub fn or<'a>(word: &'a str, default: &'a str) -> &'a str {
     if word.is_empty() { default } else { word }
 }
 
-fn needs_pc(it: &v1::VmDefinition) -> bool {
-    it.firmware() == "uefi"
-        || it.display() == "vga"
-        || it.tpm()
-        || it.secure_boot()
+fn needs_pc(it: &v1::VmDefinition, settings: &Values) -> bool {
+    settings.clone().without_defaults().iter().any(|(setting, _)| setting.group == Group::Pc)
         || !it.cdrom().is_empty()
         || it.disks.iter().any(|disk| disk.bus() == "sata")
         || it.nics.iter().any(|nic| nic.model() == "e1000")

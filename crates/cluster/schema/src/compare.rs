@@ -5,6 +5,7 @@ use std::fmt::Display;
 
 use bellwether_proto::v1;
 use bellwether_types::Mac;
+use bellwether_types::vm::settings::Values;
 use serde_json::Value;
 
 /// Descriptions of the differences between the current and the desired state.
@@ -15,6 +16,16 @@ impl Differences {
     /// Returns `wanted` if it differs from the current value `is`, and records the difference under `key`.
     pub fn of<T: PartialEq + Display>(&mut self, key: &str, is: T, wanted: T) -> Option<T> {
         self.shown_as(key, is, wanted, T::to_string)
+    }
+
+    /// Compares a VM's plain settings with the wanted ones, as [`Values::differences`] does. Returns the values to set.
+    pub fn of_settings(&mut self, is: &Values, wanted: &Values) -> Values {
+        let mut changes = Values::default();
+        for it in is.differences(wanted) {
+            self.of(it.setting.name, &it.is, &it.wanted);
+            changes.insert(it.setting, it.wanted);
+        }
+        changes
     }
 
     pub fn of_lists<T>(&mut self, key: &str, is: Vec<T>, wanted: Vec<T>) -> Option<Vec<T>>

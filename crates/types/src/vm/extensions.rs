@@ -1,11 +1,12 @@
 //! Revisions of the machine types, and the settings that need revision 2 (ADR 0057).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::{Deref, DerefMut};
 use std::path::Path;
 use std::str::FromStr;
 
+use super::settings::{Assignment, Holder, Setting, SettingError, Value, Values};
 use super::spec::{MEMORY_STEP_MIB, SpecError, VCPUS_MAX};
 use super::{DiskBus, DiskSpec, Firmware, MachineType, VmSpec};
 use crate::text::excerpt;
@@ -80,7 +81,7 @@ impl fmt::Display for MachineName {
     }
 }
 
-/// The parts of a specification that [`VmSpec`] lacks. All but the defaults need revision 2.
+/// The parts of a specification that [`VmSpec`] lacks. Apart from `settings`, all but the defaults need revision 2.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub struct Extensions {
@@ -97,14 +98,35 @@ pub struct Extensions {
     pub large_sectors: BTreeSet<u8>,
     /// How far the real-time clock is ahead of UTC at a boot.
     pub clock_offset_minutes: i32,
+    /// The named settings that differ from their defaults.
+    pub settings: Values,
 }
 
 impl Extensions {
-    /// Takes the settings that go with the disks of a backup. The size stays, and the revision is never lowered.
+    /// Takes what goes with the disks of a backup. The size and the named settings stay, and the revision is never
+    /// lowered.
     pub fn restore(&mut self, backup: Self) {
         let Self { max_vcpus, max_memory_mib, added_memory_mib, .. } = *self;
         let revision = self.revision.max(backup.revision);
-        *self = Self { revision, max_vcpus, max_memory_mib, added_memory_mib, ..backup };
+        let settings = std::mem::take(&mut self.settings);
+        *self = Self { revision, max_vcpus, max_memory_mib, added_memory_mib, settings, ..backup };
+    }
+
+    /// Sets named settings from the form in which they are stored and sent.
+    pub fn read_named(&mut self, texts: &BTreeMap<String, String>) -> Result<(), SettingError> {
+        for (name, text) in texts {
+            let Assignment { setting, value } = Assignment::named(name, text)?;
+            self.set_named(setting, value);
+        }
+        Ok(())
+    }
+
+    pub(super) fn set_named(&mut self, setting: &Setting, value: Value) {
+        if value == setting.default_value() {
+            self.settings.remove(setting);
+        } else {
+            self.settings.insert(setting, value);
+        }
     }
 }
 
@@ -230,11 +252,8 @@ impl Spec {
         if self.ext.secure_boot && hardware.firmware != Firmware::Uefi {
             return Err("Secure Boot needs UEFI; give `--firmware uefi`, or turn it off".into());
         }
-        if self.ext.clock_offset_minutes.unsigned_abs() > CLOCK_OFFSET_MINUTES_MAX {
-            return Err(format!(
-                "the clock offset is out of range; give at most {CLOCK_OFFSET_MINUTES_MAX} minutes either way"
-            ));
-        }
+        self.ext.setting_values().check().map_err(|error| error.to_string())?;
+        self.ext.settings.check().map_err(|error| error.to_string())?;
         let mut hard = self.disks.iter().filter(|it| it.options.bus.is_hard_disk()).peekable();
         let has_only_large =
             hard.peek().is_some() && hard.all(|it| self.has_large_sectors(&it.path));

@@ -1,6 +1,7 @@
 //! The specification of a VM with its disks, NICs and hardware.
 //!
-//! [`Spec`] is the whole specification. It wraps the released [`VmSpec`], and new settings go into its [`Extensions`].
+//! [`Spec`] is the whole specification. It wraps the released [`VmSpec`], and new settings go into its [`Extensions`],
+//! as a row of the table of [`settings`].
 //! The structs of the same names at the crate's root keep the fields of the first release, and convert to and from
 //! this module's.
 
@@ -10,6 +11,7 @@ mod hardware;
 mod monitor;
 pub(crate) mod nic;
 mod os;
+pub mod settings;
 pub(crate) mod spec;
 
 pub use disk::{DiskOptions, DiskSpec};

@@ -25,6 +25,7 @@ import { Disks } from './disks';
 import { Machine } from './machine';
 import { about, changed, changeHardware, isOff, type Seen } from './requests';
 import { nicOn, pick, useResources, within } from './resources';
+import { NamedSettings } from './settings';
 
 const CPU_MODELS = ['common', 'host', 'x86-64-v2', 'x86-64-v3', 'x86-64-v4'];
 
@@ -60,6 +61,7 @@ export function Hardware({ seen }: { seen: Seen }) {
         />
       </Card>
       <Machine seen={seen} />
+      <NamedSettings seen={seen} />
       <Disks seen={seen} />
       <Nics seen={seen} />
     </>

@@ -71,6 +71,9 @@ options:
     description: Whether the VM has a standby, and what happens if that falls behind.
     type: str
     choices: ["off", "slow-down", "drop"]
+  settings:
+    description: The settings that have no option here, by their key, such as C(cpu_limit). One that is left out stays as it is.
+    type: dict
   encrypt:
     description: Whether all writable disks are encrypted. They cannot be made plain again.
     type: bool
@@ -178,6 +181,7 @@ EXAMPLES = """
 - bellwether.cluster.vm:
     name: web
     memory_mib: 2048
+    settings: {cpu_limit: 150%}
     disks: [{image: debian, size_mib: 20480}]
     nics: [{network: default}]
     state: running
@@ -225,6 +229,7 @@ ARGUMENTS = {
     "restart": {"type": "str", "choices": ["restart", "never"]},
     "priority": {"type": "int"},
     "fault_tolerance": {"type": "str", "choices": ["off", "slow-down", "drop"]},
+    "settings": {"type": "dict"},
     "encrypt": {"type": "bool"},
     "tags": {"type": "dict"},
     "anti_affinity": {"type": "dict"},
@@ -271,8 +276,20 @@ ARGUMENTS = {
 }
 
 
+def setting_text(value: object) -> str:
+    """YAML reads `on` and `off` as booleans."""
+    if isinstance(value, bool):
+        return "on" if value else "off"
+    return str(value)
+
+
 def work(run: Run) -> None:
     wanted = dict(run.options)
+    # Release 0.3 refuses this field, even if it is empty.
+    if settings := wanted.pop("settings"):
+        wanted["settings"] = {
+            key: setting_text(it) for key, it in settings.items() if it is not None
+        }
     request = {
         "definition": wanted,
         "force": wanted.pop("force"),

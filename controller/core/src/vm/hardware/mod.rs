@@ -21,17 +21,20 @@
 
 pub mod drives;
 mod growth;
+mod kinds;
 pub mod needs;
 pub mod plug;
 mod revert;
 pub mod sharing;
 mod text;
 
+pub use kinds::named_settings;
 pub use text::in_words;
 
 use std::mem::{Discriminant, discriminant};
 use std::path::{Path, PathBuf};
 
+use bellwether_types::vm::settings::{Assignment, Holder, Setting};
 use bellwether_types::vm::{
     BootDevice, DiskBus, DiskSpec, Display, Firmware, MachineType, NicSpec, Revision, Spec,
 };
@@ -77,6 +80,8 @@ pub enum HardwareChange {
     MaxMemoryMib(u64),
     /// Adds a disk with sectors of 4096 bytes.
     AddLargeDisk(DiskSpec),
+    /// Sets a named setting.
+    Setting(Assignment),
 }
 
 /// The disks and NICs that a VMM has, by path and MAC address.
@@ -99,7 +104,8 @@ impl Plugged {
 enum Subject<'a> {
     Disk(&'a Path),
     Nic(Option<Mac>),
-    Setting(Discriminant<HardwareChange>),
+    Setting(&'static Setting),
+    Other(Discriminant<HardwareChange>),
 }
 
 impl HardwareChange {
@@ -115,34 +121,8 @@ impl HardwareChange {
             Self::RemoveDisk(path) => Subject::Disk(path),
             Self::AddNic(nic) | Self::SetNic(nic) => Subject::Nic(nic.mac),
             Self::RemoveNic(mac) => Subject::Nic(Some(*mac)),
-            setting => Subject::Setting(discriminant(setting)),
+            other => other.setting().map_or(Subject::Other(discriminant(other)), Subject::Setting),
         }
-    }
-
-    /// Whether the change came with the revisions of the machine types.
-    pub fn is_about_revisions(&self) -> bool {
-        match self {
-            Self::Machine(_) | Self::Revision(_) | Self::SecureBoot(_) | Self::UpdateFirmware => {
-                true
-            }
-            Self::MaxVcpus(_) | Self::MaxMemoryMib(_) | Self::AddLargeDisk(_) => true,
-            other => other.disk().is_some_and(DiskSpec::is_second_cd),
-        }
-    }
-
-    /// Whether the change concerns hardware that only the machine type `pc-1` has.
-    pub(crate) fn is_about_pc(&self) -> bool {
-        match self {
-            Self::Firmware(_) | Self::Display(_) | Self::BootOrder(_) => true,
-            Self::Tpm(_) | Self::Hyperv(_) => true,
-            Self::AddNic(nic) | Self::SetNic(nic) => nic.options.model != Default::default(),
-            other => other.disk().is_some_and(|disk| disk.options.bus != DiskBus::Virtio),
-        }
-    }
-
-    /// Whether the change applies at once, even to a running VM.
-    pub(crate) fn is_immediate(&self) -> bool {
-        matches!(self, Self::MemoryTarget(_))
     }
 
     /// Whether the change adds or removes a device that can be hotplugged.
@@ -306,6 +286,7 @@ impl HardwareChange {
                 spec.ext.keeps_firmware &= spec.ext.secure_boot == *is_on;
                 spec.ext.secure_boot = *is_on;
             }
+            Self::Setting(new) => _ = spec.set_setting(new.setting, &new.value),
             Self::UpdateFirmware => spec.ext.keeps_firmware = false,
             Self::MaxVcpus(vcpus) => spec.ext.max_vcpus = *vcpus,
             Self::MaxMemoryMib(mib) => {

@@ -7,6 +7,7 @@ use bellwether_types::capability::{
     PC_HARDWARE, REVISED_HARDWARE, REVISED_HARDWARE_3, SECURE_BOOT, TPM, UEFI, VGA_BIOS,
 };
 use bellwether_types::encryption::is_encrypted;
+use bellwether_types::vm::settings::Setting;
 use bellwether_types::vm::{BootDevice, Display, Firmware, Revision, Spec};
 
 use crate::command::Rejection;
@@ -32,6 +33,8 @@ pub enum Need {
     Uefi,
     VgaBios,
     NetworkBoot,
+    /// A named setting. An agent or a VMM of release 0.3 would drop it.
+    Setting(&'static Setting),
 }
 
 impl Need {
@@ -48,6 +51,7 @@ impl Need {
             Self::Uefi => has(UEFI),
             Self::VgaBios => has(VGA_BIOS),
             Self::NetworkBoot => has(NETWORK_BOOT),
+            Self::Setting(it) => has(&it.vmm_capability()) && has(&it.agent_capability()),
         }
     }
 }
@@ -59,7 +63,7 @@ impl fmt::Display for Need {
             Self::Revision => "lacks revision 2 of the machine types; upgrade it",
             Self::ThirdRevision => "lacks revision 3 of the machine types; upgrade it",
             Self::Encryption => "cannot open encrypted disks; upgrade it",
-Self::SecureBoot => {
+            Self::SecureBoot => {
                 "has no firmware that enforces Secure Boot; install ovmf, and copy OVMF_CODE_4M.fd from Debian \
                  12's package ovmf to /usr/local/share/bellwether/OVMF there, or give `--secure-boot=off`"
             }
@@ -70,6 +74,7 @@ Self::SecureBoot => {
             Self::Uefi => "has no UEFI firmware; install the package ovmf there",
             Self::VgaBios => "has no VGA BIOS; install the package seabios there",
             Self::NetworkBoot => "has no network boot ROMs; install the package ipxe-qemu there",
+            Self::Setting(it) => return write!(f, "cannot set the {}; upgrade it", it.label),
         })
     }
 }
@@ -95,7 +100,11 @@ pub fn needs(spec: &Spec, boots: bool) -> impl Iterator<Item = Need> + use<> {
         (Need::VgaBios, runs_bios && hardware.display == Display::Vga),
         (Need::NetworkBoot, runs_bios && hardware.boot_order.contains(&BootDevice::Network)),
     ];
-    all.into_iter().filter_map(|(need, applies)| applies.then_some(need))
+    let mut settings = Vec::new();
+    if !spec.ext.settings.is_empty() {
+        settings.extend(spec.ext.settings.iter().map(|(setting, _)| Need::Setting(setting)));
+    }
+    all.into_iter().filter_map(|(need, applies)| applies.then_some(need)).chain(settings)
 }
 
 /// The first need of the VM that the node does not meet.
@@ -167,6 +176,7 @@ impl State {
         let may_lack = |it: &&Spec| {
             it.options.hardware.is_pc()
                 || it.ext.revision > newest
+                || !it.ext.settings.is_empty()
                 || it.disks.iter().any(|disk| is_encrypted(&disk.path))
         };
         let mut found = std::collections::BTreeMap::new();

@@ -4,6 +4,7 @@ use std::fmt::Display;
 use std::path::PathBuf;
 
 use bellwether_types::Mac;
+use bellwether_types::vm::settings::Setting;
 use bellwether_types::vm::{DiskBus, DiskSpec, Spec};
 
 use super::text::{on_off, order_in_words};
@@ -60,7 +61,17 @@ fn settings(now: &Spec, then: &Spec) -> Vec<String> {
         ]
     };
     let pairs = describe(now).into_iter().zip(describe(then)).filter(|(now, then)| now != then);
-    pairs.map(|((what, now), (_, then))| format!("{what}: from {now} to {then}")).collect()
+    let mut lines = Vec::from_iter(
+        pairs.map(|((what, now), (_, then))| format!("{what}: from {now} to {then}")),
+    );
+    for setting in Setting::named() {
+        let [now, then] =
+            [now, then].map(|spec| setting.format(&spec.ext.settings.get_or_default(setting)));
+        if now != then {
+            lines.push(format!("{}: from {now} to {then}", setting.label));
+        }
+    }
+    lines
 }
 
 fn disks(now: &Spec, then: &Spec) -> Vec<String> {

@@ -44,6 +44,7 @@ impl fmt::Display for HardwareChange {
             Self::Machine(machine) => write!(f, "machine type {machine}"),
             Self::Revision(revision) => write!(f, "machine revision {}", revision.number()),
             Self::SecureBoot(is_on) => write!(f, "Secure Boot {}", on_off(*is_on)),
+            Self::Setting(new) => write!(f, "{} {}", new.setting.label, new.text()),
             Self::UpdateFirmware => write!(f, "update the firmware"),
             Self::MaxVcpus(0) => write!(f, "no maximum of vCPUs"),
             Self::MaxVcpus(vcpus) => write!(f, "a maximum of {vcpus} vCPUs"),

@@ -8,7 +8,8 @@ use std::collections::BTreeMap;
 
 use bellwether_types::network::{Cidr, FirewallRule};
 use bellwether_types::text::excerpt;
-use bellwether_types::{Epoch, Mac};
+use bellwether_types::vm::settings::{Holder, check_line};
+use bellwether_types::{Epoch, Mac, bind_settings};
 
 use super::monitor::{Monitor, Verdict};
 use crate::backup::{LastBackup, Restoring};
@@ -20,14 +21,6 @@ use crate::storage::disk_move::DiskMove;
 /// The most tags of one VM. The same limit applies to its key-value pairs for the guest.
 pub const PAIRS_MAX: usize = 64;
 const KEY_LEN_MAX: usize = 63;
-const TEXT_LEN_MAX: usize = 1_024;
-/// The shortest heartbeat timeout. With a shorter one, a busy guest would be restarted.
-const HEARTBEAT_RESTART_S_MIN: u32 = 15;
-/// The kernel's limit for a cgroup's CPU weight.
-const CPU_WEIGHT_MAX: u32 = 10_000;
-/// The lowest CPU limit. The limit also applies to the VMM's own threads, which must keep answering the agent.
-const CPU_LIMIT_PERCENT_MIN: u32 = 10;
-const CPU_LIMIT_PERCENT_MAX: u32 = 100_000;
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Profile {
@@ -135,6 +128,21 @@ pub struct Edit {
     pub fault_tolerance: Option<FaultTolerance>,
 }
 
+bind_settings!(Profile {
+    DESCRIPTION => description,
+    HEARTBEAT_RESTART => heartbeat_restart_s,
+    CPU_WEIGHT => cpu_weight,
+    CPU_LIMIT => cpu_limit_percent,
+    FAULT_TOLERANCE => fault_tolerance,
+});
+bind_settings!(Edit {
+    DESCRIPTION => description,
+    HEARTBEAT_RESTART => heartbeat_restart_s,
+    CPU_WEIGHT => cpu_weight,
+    CPU_LIMIT => cpu_limit_percent,
+    FAULT_TOLERANCE => fault_tolerance,
+});
+
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ProfileChange {
     Edit(Edit),
@@ -204,20 +212,10 @@ impl Profile {
 
     pub fn edited(&self, edit: Edit) -> Result<Self, Rejection> {
         let mut next = self.clone();
+        next.take_settings(&mut edit.setting_values());
         change_pairs("tag", &mut next.tags, edit.set_tags, &edit.remove_tags)?;
         change_pairs("value", &mut next.values, edit.set_values, &edit.remove_values)?;
-        next.description = edit.description.unwrap_or(next.description);
-        check_text("description", &next.description)?;
-        next.heartbeat_restart_s = edit.heartbeat_restart_s.unwrap_or(next.heartbeat_restart_s);
-        if (1..HEARTBEAT_RESTART_S_MIN).contains(&next.heartbeat_restart_s) {
-            return Err(Rejection::invalid(format!(
-                "the heartbeat timeout must be at least {HEARTBEAT_RESTART_S_MIN} s, or a busy guest would be restarted"
-            )));
-        }
-        next.cpu_weight = edit.cpu_weight.unwrap_or(next.cpu_weight);
-        next.cpu_limit_percent = edit.cpu_limit_percent.unwrap_or(next.cpu_limit_percent);
-        next.check_cpu()?;
-        next.fault_tolerance = edit.fault_tolerance.unwrap_or(next.fault_tolerance);
+        next.setting_values().check().map_err(|error| Rejection::invalid(error.to_string()))?;
         if let Some(monitor) = edit.monitor {
             monitor.check()?;
             if self.monitor.as_ref().is_none_or(|old| old.command != monitor.command) {
@@ -226,22 +224,6 @@ impl Profile {
             next.monitor = Some(monitor).filter(|it| !it.command.trim().is_empty());
         }
         Ok(next)
-    }
-
-    fn check_cpu(&self) -> Result<(), Rejection> {
-        let Self { cpu_weight: weight, cpu_limit_percent: limit, .. } = *self;
-        if weight > CPU_WEIGHT_MAX {
-            return Err(Rejection::invalid(format!(
-                "the CPU weight {weight} is out of range; use 1 to {CPU_WEIGHT_MAX}"
-            )));
-        }
-        if limit != 0 && !(CPU_LIMIT_PERCENT_MIN..=CPU_LIMIT_PERCENT_MAX).contains(&limit) {
-            return Err(Rejection::invalid(format!(
-                "the CPU limit {limit}% is out of range; use {CPU_LIMIT_PERCENT_MIN}% to \
-                 {CPU_LIMIT_PERCENT_MAX}% of one host CPU"
-            )));
-        }
-        Ok(())
     }
 
     /// Whether the VM has the tag `KEY` or `KEY=VALUE`.
@@ -296,11 +278,5 @@ fn change_pairs(
 }
 
 pub(crate) fn check_text(what: &str, text: &str) -> Result<(), Rejection> {
-    if text.len() <= TEXT_LEN_MAX && !text.contains(char::is_control) {
-        Ok(())
-    } else {
-        Err(Rejection::invalid(format!(
-            "the {what} must be one line of at most {TEXT_LEN_MAX} bytes, without control characters"
-        )))
-    }
+    check_line(what, text).map_err(|error| Rejection::invalid(error.to_string()))
 }

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bellwether_types::vm::settings::Purpose;
 use serde_json::{Value, json};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -221,12 +222,13 @@ impl Vm {
     }
 
     /// Returns a new, stopped VM with this VM's settings and data. Pending changes are not copied.
-    pub fn copy(&self, name: &str) -> Self {
+    pub fn copy(&self, name: &str, purpose: Purpose) -> Self {
+        let settings = settings::of_copy(&self.settings, purpose);
         Self {
             disks: self.disks.iter().map(Disk::copy).collect(),
             nics: self.nics.iter().map(|nic| Nic { mac: None, ..nic.clone() }).collect(),
-            settings: self.settings.clone(),
-            next: settings::only_hardware(&self.settings),
+            next: settings::only_hardware(&settings),
+            settings,
             is_pc: self.is_pc,
             ..Self::new(self.site, name, Vec::new())
         }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use bellwether_types::vm::settings::{self as product, Purpose};
 use serde_json::Value;
 
 /// A VM's expected settings, keyed by their JSON pointer in `bell vm show`. If a setting is absent, the model has no
@@ -110,4 +111,20 @@ pub fn defaults() -> Settings {
 pub fn only_hardware(settings: &Settings) -> Settings {
     let pointers = SETTINGS.iter().filter(|it| it.is_hardware).map(|it| it.pointer);
     pointers.filter_map(|pointer| Some((pointer, settings.get(pointer)?.clone()))).collect()
+}
+
+/// The row of the product's table, if the pointer leads to a named setting. Those came with release 0.4.
+pub fn named(pointer: &str) -> Option<&'static product::Setting> {
+    product::Setting::find(pointer.strip_prefix("/spec/settings/")?).ok()
+}
+
+/// The settings of a copy, without the named ones that it does not keep.
+pub fn of_copy(settings: &Settings, purpose: Purpose) -> Settings {
+    let mut copy = settings.clone();
+    for (pointer, default) in defaults() {
+        if named(pointer).is_some_and(|it| !it.kept_by.contains(&purpose)) {
+            copy.insert(pointer, default);
+        }
+    }
+    copy
 }

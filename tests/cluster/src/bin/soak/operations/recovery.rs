@@ -1,6 +1,7 @@
 //! Switchovers, failovers and test failovers, of one replication or of a recovery plan.
 
 use anyhow::Result;
+use bellwether_types::vm::settings::Purpose;
 
 use super::replication::{PLAN, apply_plan, catch_up};
 use super::{Operation, checkpoints};
@@ -195,7 +196,7 @@ async fn run_test(soak: &mut Soak, vms: &[Vm], line: &str) -> Result<()> {
     }
     let effect = |model: &mut Model| {
         for vm in vms {
-            let mut copy = Vm { site, ..vm.copy(&format!("{}-test", vm.name)) };
+            let mut copy = Vm { site, ..vm.copy(&format!("{}-test", vm.name), Purpose::Test) };
             let defaults = settings::defaults().into_iter();
             copy.settings.extend(defaults.filter(|(it, _)| PRODUCTION_ONLY.contains(it)));
             copy.boot();

@@ -1,6 +1,7 @@
 //! Restores from backups.
 
 use anyhow::Result;
+use bellwether_types::vm::settings::Purpose;
 use serde_json::json;
 
 use super::Operation;
@@ -78,7 +79,14 @@ async fn restore(
 
 async fn restore_copy(soak: &mut Soak) -> Result<()> {
     let (name, backup) = (soak.new_vm_name()?, backup(soak, |_, _| true)?);
-    restore(soak, &backup, &format!("--as {name}"), backup.vm.copy(&name), Model::add).await
+    restore(
+        soak,
+        &backup,
+        &format!("--as {name}"),
+        backup.vm.copy(&name, Purpose::RestoreAs),
+        Model::add,
+    )
+    .await
 }
 
 /// Whether a backup's VM is deleted, and its name and MAC addresses are still free.
@@ -102,7 +110,7 @@ async fn restore_deleted(soak: &mut Soak) -> Result<()> {
     soak.new_vm_name()?;
     let backup = backup(soak, is_of_deleted_vm)?;
     let then = &backup.vm;
-    let vm = Vm { nics: then.nics.clone(), ..then.copy(&backup.last_name) };
+    let vm = Vm { nics: then.nics.clone(), ..then.copy(&backup.last_name, Purpose::Restore) };
     let effect = |model: &mut Model, mut vm: Vm| {
         for (new, old) in vm.disks.iter_mut().zip(&then.disks) {
             new.name = take_name(&mut model.sites[then.site].detached, old);

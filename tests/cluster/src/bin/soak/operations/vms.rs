@@ -3,6 +3,7 @@
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
+use bellwether_types::vm::settings::Purpose;
 use serde_json::json;
 
 use super::{Need, Operation};
@@ -13,7 +14,7 @@ use crate::driver::{Scope, Soak};
 use crate::faults::Fault;
 use crate::guest::CMDLINE;
 use crate::model::{Disk, Limits, Model, Nic, Vm};
-use crate::release::V0_3;
+use crate::release::{V0_3, V0_4};
 use crate::settings::{
     self, AFFINITY, ANTI_AFFINITY, CDROM, GUEST_VALUE, MEMORY, QUARANTINE_ALLOW, QUARANTINED,
     SETTINGS, VCPUS,
@@ -101,6 +102,9 @@ async fn set(soak: &mut Soak) -> Result<()> {
     let vm = soak.vm(|_| true)?;
     let (mut line, mut changed) = (format!("vm set {}", vm.name), vm.clone());
     for setting in SETTINGS.iter().filter(|it| it.choices.len() > 1) {
+        if soak.release < V0_4 && settings::named(setting.pointer).is_some() {
+            continue;
+        }
         let (pointer, present) =
             (setting.pointer, [&vm.settings, &vm.next][usize::from(setting.is_hardware)]);
         let is_new = |choice: &&(_, &str)| present.get(pointer) != Some(&settings::parse(choice.1));
@@ -258,13 +262,15 @@ async fn change_cd(soak: &mut Soak) -> Result<()> {
 async fn clone(soak: &mut Soak) -> Result<()> {
     let (name, vm) = (soak.new_vm_name()?, soak.vm(Vm::is_running_or_stopped)?);
     let line = format!("vm clone {} {name}", vm.name);
-    soak.step(vm.site, line).changes(|model| model.add(vm.copy(&name))).await
+    soak.step(vm.site, line).changes(|model| model.add(vm.copy(&name, Purpose::Clone))).await
 }
 
 async fn clone_detached(soak: &mut Soak) -> Result<()> {
     let (name, vm) = (soak.new_vm_name()?, soak.vm(Vm::is_running_or_stopped)?);
     let line = format!("vm clone {} {name}", vm.name);
-    soak.step(vm.site, line).changes_when_detached(|model| model.add(vm.copy(&name))).await
+    soak.step(vm.site, line)
+        .changes_when_detached(|model| model.add(vm.copy(&name, Purpose::Clone)))
+        .await
 }
 
 async fn export_and_import(soak: &mut Soak) -> Result<()> {
@@ -300,7 +306,7 @@ async fn copy_through_ova(soak: &mut Soak, is_detached: bool) -> Result<()> {
     let export = format!("{export} --to {}", file.display());
     soak.step(vm.site, export).uninterrupted().with_fault(fault).changes_nothing().await?;
 
-    let mut copy = Vm { site, is_pc: false, ..vm.copy(&name) };
+    let mut copy = Vm { site, is_pc: false, ..vm.copy(&name, Purpose::Clone) };
     for settings in [&mut copy.settings, &mut copy.next] {
         settings.retain(|pointer, _| [MEMORY, VCPUS].contains(pointer));
     }

@@ -1,0 +1,1 @@
+export{n as controllerRemoval}from"./members-BgiBqKY1.js";
