@@ -4,6 +4,8 @@ use std::path::Path;
 
 use bellwether_types::VmId;
 use bellwether_types::vm::DiskBus;
+use bellwether_types::vm::settings::Value;
+use bellwether_types::vm::settings::table::SMBIOS_UUID;
 
 use super::{Machine, MachineError};
 use crate::base::layout;
@@ -22,9 +24,18 @@ impl Machine {
             ram.filter(|(start, _)| (*start > 0) == from_high).map(|(_, bytes)| bytes).sum()
         };
         self.chipset.cmos.describe(sum(false), sum(true), self.spec.vcpus as u8);
+        let vm_id = self.smbios_id(vm_id);
         match &self.spec.kernel {
             Some(kernel) => self.prepare_kernel(vm_id, kernel),
             None => self.prepare_firmware(vm_id, firmware),
+        }
+    }
+
+    /// The ID that the SMBIOS tables show as the machine's UUID and serial number.
+    fn smbios_id(&self, vm_id: VmId) -> VmId {
+        match self.spec.ext.settings.get(&SMBIOS_UUID) {
+            Some(Value::Text(uuid)) => uuid.parse().unwrap_or(vm_id),
+            _ => vm_id,
         }
     }
 

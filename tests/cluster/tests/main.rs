@@ -64,6 +64,7 @@ mod screen;
 mod security;
 mod setup;
 mod shutdown;
+mod smbios_uuid;
 mod stalled_console;
 mod standby;
 mod state_files;

@@ -1,5 +1,7 @@
 //! The types of settings: how users write their values.
 
+use uuid::Uuid;
+
 use super::{Field, SettingError, Value};
 use crate::rules::DOWNTIME_MS_MAX;
 use crate::size::parse_memory_mib;
@@ -156,6 +158,9 @@ pub const FAULT_TOLERANCE: Kind = kind("HOW", Shape::Word, |text| match text {
     _ => Err(SettingError::FaultTolerance(text.into())),
 });
 
+pub const UUID_OR_DEFAULT: Kind =
+    Kind { blank: Blank::Unset("default"), ..kind("UUID", Shape::Word, uuid) };
+
 fn malformed(text: &str, what: &'static str, remedy: &'static str) -> SettingError {
     SettingError::Malformed { text: text.into(), what, remedy }
 }
@@ -172,6 +177,12 @@ fn positive(text: &str) -> Option<Value> {
 fn word<T: Field>(text: &str, what: &'static str, remedy: &'static str) -> Parsed {
     let parsed = T::from_value(&Value::Text(text.into()));
     parsed.and_then(|it| it.to_value()).ok_or_else(|| malformed(text, what, remedy))
+}
+
+fn uuid(text: &str) -> Parsed {
+    let remedy = "write it like 4c4c4544-0042-3510-8054-b4c04f4d3732, or use default";
+    let uuid = Uuid::try_parse(text).map_err(|_| malformed(text, "a UUID", remedy))?;
+    Ok(Value::Text(uuid.to_string()))
 }
 
 fn heartbeat(text: &str) -> Parsed {

@@ -2,6 +2,8 @@
 //!
 //! Help texts, checks and plans follow the order of the rows.
 
+use uuid::Uuid;
+
 use super::{Effect, Group, Home, InPool, Purpose, Setting, SettingError, Value, kinds};
 use crate::vm::CLOCK_OFFSET_MINUTES_MAX;
 
@@ -444,6 +446,23 @@ table! {
         effect: Effect::Live,
         ..RELEASED
     };
+    SMBIOS_UUID = Setting {
+        name: "smbios_uuid",
+        flag: Some("smbios-uuid"),
+        label: "SMBIOS UUID",
+        help: "The UUID and serial number that the guest reads from SMBIOS, or `default` for the VM's ID\n\n\
+            Windows activation and some licences follow it. A clone and a restore as a new VM get the default.",
+        group: Group::Hardware,
+        kind: kinds::UUID_OR_DEFAULT,
+        default: "default",
+        example: "4c4c4544-0042-3510-8054-b4c04f4d3732",
+        check: check_smbios_uuid,
+        in_pool: InPool::Any,
+        version: 4,
+        effect: Effect::NextStop,
+        kept_by: &[Purpose::Restore, Purpose::Replica, Purpose::Test],
+        home: Home::Named,
+    };
 }
 
 fn check_clock_offset(value: &Value) -> Result<(), SettingError> {
@@ -483,6 +502,18 @@ fn check_cpu_limit(value: &Value) -> Result<(), SettingError> {
             remedy: format!(
                 "use {CPU_LIMIT_PERCENT_MIN}% to {CPU_LIMIT_PERCENT_MAX}% of one host CPU"
             ),
+        });
+    }
+    Ok(())
+}
+
+/// Both values mean that a machine has no UUID (DMTF DSP0134, 7.2.1).
+fn check_smbios_uuid(value: &Value) -> Result<(), SettingError> {
+    if Uuid::try_parse(&value.to_string()).is_ok_and(|uuid| uuid.is_nil() || uuid.is_max()) {
+        return Err(SettingError::NotAllowed {
+            cause: "an SMBIOS UUID of all zeros or all ones tells the guest that it has none"
+                .into(),
+            remedy: "give another, or `default` for the VM's ID".into(),
         });
     }
     Ok(())

@@ -57,6 +57,16 @@ pub const SETTINGS: &[Setting] = &[
     hardware(MEMORY, &[("--memory 32M", "32"), ("--memory 40M", "40"), ("--memory 48M", "48")]),
     hardware(VCPUS, &[("--vcpus 1", "1"), ("--vcpus 2", "2")]),
     hardware("/spec/oem_strings", &[("--oem-string none", "[]"), ("--oem-string a", r#"["a"]"#)]),
+    hardware(
+        "/spec/settings/smbios_uuid",
+        &[
+            ("--smbios-uuid default", "null"),
+            (
+                "--smbios-uuid 4C4C4544-0042-3510-8054-B4C04F4D3732",
+                r#""4c4c4544-0042-3510-8054-b4c04f4d3732""#,
+            ),
+        ],
+    ),
     immediate(
         "/spec/priority",
         &[("--priority 0", "0"), ("--priority 5", "5"), ("--priority 9", "9")],
