@@ -435,14 +435,13 @@ async fn tail_until_ready(stream: &mut Streaming<PreCopyProgress>, target: &mut 
     while let Some(progress) = stream.message().await.unwrap() {
         assert_ne!(progress.phase, "ended", "{}", progress.reason);
         let is_ready = progress.phase == "ready";
-        let mut behind = 0;
         if !progress.pieces.is_empty() {
             let reply = target.load_ahead(progress).await.unwrap();
             assert_eq!(reply.left_out, 0);
-            behind = reply.loaded_bytes;
-            loaded += behind;
+            loaded += reply.loaded_bytes;
         }
-        if is_ready && behind <= 16 * MIB {
+        // That message lists the last of the written pieces, and no other need follow it.
+        if is_ready {
             return loaded;
         }
     }
