@@ -15,8 +15,8 @@ use crate::source;
 /// Check which crate may use what, and where unsafe code may be.
 ///
 /// - The pure crates (bellwether-core, bellwether-agent-core, bellwether-lifecycle, bellwether-converge,
-///   bellwether-screen, bellwether-types, and the two crates of steps) depend only on what their allow-list names,
-///   and their source names no file system, network, clock or RNG.
+///   bellwether-planner, bellwether-screen, bellwether-types, and the two crates of steps) depend only on what their
+///   allow-list names, and their source names no file system, network, clock or RNG.
 /// - Controllers and agents meet only in proto; the VMM, the data mover and replicas know nothing of clusters.
 /// - Only tests and benchmarks depend on crates below tests/.
 /// - Nothing below crates/ depends on a crate outside it, except proto.
@@ -32,7 +32,7 @@ use crate::source;
 pub struct Args {}
 
 /// The pure crates, and all that they may depend upon.
-const PURE: [(&str, &[&str]); 8] = [
+const PURE: [(&str, &[&str]); 9] = [
     (
         "bellwether-controller-steps",
         &["bellwether-core", "bellwether-types", "futures", "parking_lot", "tracing"],
@@ -43,6 +43,7 @@ const PURE: [(&str, &[&str]); 8] = [
     ("bellwether-agent-core", &["bellwether-types", "serde", "thiserror"]),
     ("bellwether-lifecycle", &["thiserror"]),
     ("bellwether-converge", &[]),
+    ("bellwether-planner", &["bellwether-proto", "bellwether-types", "thiserror"]),
     ("bellwether-screen", &["bellwether-proto", "miniz_oxide", "png", "thiserror"]),
 ];
 

@@ -2,8 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bellwether_proto::v1;
-use bellwether_types::vm::settings::Effect;
 use serde_json::{Value, json};
 
 use crate::spec_file::Draft;
@@ -48,17 +46,11 @@ impl Ignored {
     }
 }
 
-/// The ignored keys of an existing VM, without those of its devices. The cluster does not return the cloud-init
-/// settings, so those are named whether they have changed or not.
-pub fn of_vm(draft: &Draft, is: &v1::VmSpec) -> Keys {
+/// The cloud-init keys of an existing VM. The cluster does not return these settings, so they are named whether they
+/// have changed or not.
+pub fn of_cloud_init(draft: &Draft) -> Keys {
     let first_boot = draft.cloud_init.clone().unwrap_or_default();
     let mut keys = Keys::new();
-    let has = is.given_settings();
-    for (setting, value) in draft.settings().without_defaults().iter() {
-        if setting.effect == Effect::Creation && has.get(setting) != Some(value) {
-            keys.insert(setting.name);
-        }
-    }
     for (key, is_ignored) in [
         ("cloud_init.hostname", !first_boot.hostname.is_empty()),
         ("cloud_init.user", !first_boot.user.is_empty()),

@@ -3,12 +3,12 @@
 mod devices;
 mod file;
 mod handover;
-mod hardware;
 mod ignored;
 mod networks;
 mod policies;
 mod preflight;
 mod step;
+mod translate;
 mod vms;
 
 use bellwether_types::text::shell_word;

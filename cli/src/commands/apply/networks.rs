@@ -1,7 +1,7 @@
 //! The networks in a file for `bell apply`, with their firewall rules, address filters and port forwards.
 
+use bellwether_planner::Differences;
 use bellwether_proto::v1;
-use bellwether_schema::compare::Differences;
 use bellwether_types::network::{Cidr, FirewallRule};
 use serde::Deserialize;
 

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use bellwether_planner::Differences;
 use bellwether_proto::v1;
-use bellwether_schema::compare::Differences;
 use serde::Deserialize;
 
 use super::file::{Presence, Wanted, about};
@@ -168,13 +168,24 @@ fn step(
             let details = [format!("{} ({})", wanted.schedule, wanted.time_zone)];
             Some(step("create", Work::SetPolicy(wanted.into())).with(details))
         }
-        Some(is) if differences.of_messages("", is, &wanted) || !differences.0.is_empty() => {
+        Some(is) if *is != wanted || !differences.0.is_empty() => {
+            compare_fields(is, &wanted, &mut differences);
             let details =
                 differences.0.iter().map(|it| it.replace("test_wait_s:", "agent_wait (s):"));
             Some(step("change", Work::SetPolicy(wanted.into())).with(details))
         }
         Some(_) => None,
     })
+}
+
+fn compare_fields(is: &v1::BackupPolicy, wanted: &v1::BackupPolicy, differences: &mut Differences) {
+    let (old, new) = (bellwether_schema::to_json(is), bellwether_schema::to_json(wanted));
+    for (key, value) in new.as_object().into_iter().flatten() {
+        differences.shown_as(key, &old[key], value, |it| match it.as_str() {
+            Some(text) => text.to_owned(),
+            None => it.to_string(),
+        });
+    }
 }
 
 #[cfg(test)]

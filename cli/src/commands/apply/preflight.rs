@@ -2,8 +2,8 @@
 //! refusal after another VM has released a disk would leave that disk with neither. Also asks the cluster whether it
 //! would refuse to delete a VM, which is shut down first, and finds the VMs whose task or state rules out a step.
 
+use bellwether_planner::spelled_out;
 use bellwether_proto::v1;
-use bellwether_schema::compare::spelled_out;
 
 use super::devices::{Claim, Device};
 use super::file::{Wanted, about};

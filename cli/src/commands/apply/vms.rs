@@ -1,20 +1,19 @@
 //! Decides which VMs to create, change, start, shut down or delete.
 
+use bellwether_planner::{Plan, Power};
 use bellwether_proto::v1;
-use bellwether_schema::compare::{Differences, pairs};
-use bellwether_types::encryption::is_encrypted;
 use bellwether_types::vm::MachineType;
-use bellwether_types::vm::settings::{Holder, Value, table};
 
-use super::devices::{Device, Devices, Known};
+use super::devices::{Device, Devices, Known, removals};
 use super::file::{Presence, Wanted, about};
 use super::handover::Ties;
 use super::ignored::{self, Ignored};
 use super::step::{NewVm, Step, VmChange, Work};
+use super::translate;
 use crate::client::Cluster;
 use crate::commands::{node, vm};
 use crate::exit::{Exit, Failure};
-use crate::spec_file::{Draft, VmState, owner_numbers};
+use crate::spec_file::{Draft, VmState};
 
 pub async fn plan(
     cluster: &Cluster,
@@ -31,14 +30,14 @@ pub async fn plan(
     };
     let planned = wanted.networks.iter().filter(|it| it.state == Presence::Present);
     let planned = planned.map(|it| it.name.as_str()).collect();
-    let known = Known::load(cluster, networks, planned, !wanted.vms.is_empty()).await?;
+    let known = Known::load(cluster, nodes, networks, planned, !wanted.vms.is_empty()).await?;
     let mut steps = Vec::new();
     for (draft, state) in &wanted.vms {
         let existing = find(cluster, &draft.spec.name).await?;
         if let Some(vm) = &existing {
             warnings.extend(state_warning(&draft.spec.name, *state, vm));
         }
-        let planned = plan_one(draft, *state, existing, &nodes, &known, ignored);
+        let planned = plan_one(draft, *state, existing, &known, ignored);
         steps.extend(planned.map_err(|failure| about("VM", &draft.spec.name, failure))?);
     }
     let mut absent = Vec::new();
@@ -59,7 +58,7 @@ pub async fn plan(
     Ok(steps)
 }
 
-/// A paused VM counts as running, and a saved one as stopped, so that its saved memory is never discarded.
+/// Warns of a paused VM that counts as running, and of a saved one that counts as stopped.
 fn state_warning(name: &str, wanted: Option<VmState>, vm: &v1::Vm) -> Option<String> {
     match wanted? {
         VmState::Running if vm.state == "paused" => Some(format!(
@@ -88,7 +87,7 @@ fn deletion(name: &str, vm: &v1::Vm) -> Result<Vec<Step>, Failure> {
     }
     let stop =
         (vm.desired == "running").then(|| Step::new("shut down", "VM", name, Work::ShutDownVm));
-    let ties = ties(vm, &Devices::remove_all(vm, &next_spec(vm)));
+    let ties = ties(vm, &Devices::removing(removals(&translate::plan_without_devices(vm))));
     let delete = Step::new("delete", "VM", name, Work::DeleteVm)
         .with(["its disks are kept".into()])
         .tied(ties);
@@ -125,59 +124,60 @@ fn plan_one(
     draft: &Draft,
     state: Option<VmState>,
     existing: Option<v1::Vm>,
-    nodes: &[v1::Node],
     known: &Known<'_>,
     ignored: &mut Ignored,
 ) -> Result<Vec<Step>, Failure> {
     let id = existing.as_ref().map(|vm| vm.id.clone());
     let step = |verb, work| Step::new(verb, "VM", &draft.spec.name, work).on_vm(id.clone());
-    let desired = existing.as_ref().map_or("stopped", |vm| &vm.desired);
-    let power = match state {
-        Some(VmState::Running) if desired != "running" => Some(step("start", Work::StartVm)),
-        Some(VmState::Stopped) if desired == "running" => Some(step("shut down", Work::ShutDownVm)),
-        _ => None,
-    };
-    let keeps_memory =
-        desired == "saved" || (desired == "running" && state != Some(VmState::Stopped));
     let is_new = existing.is_none();
-    // For a new VM the differences are not used, but computing them checks that everything the VM refers to exists.
-    let mut differences = Differences::default();
     let vm = existing.unwrap_or_default();
-    let change = change(draft, vm.clone(), nodes, known, &mut differences)?;
-    let ties = Ties {
-        sets_start_order: change.changes.start_after.is_some(),
-        ..ties(&vm, &change.devices)
-    };
-    let mut keys = change.devices.ignored.clone();
+    let mut plan = translate::plan(draft, state, &vm, known)?;
+    let devices = Devices::of(&plan, draft, known)?;
+    let ties = Ties { sets_start_order: plan.rules.start_after.is_some(), ..ties(&vm, &devices) };
     if !is_new {
-        keys.extend(ignored::of_vm(draft, &next_spec(&vm)));
+        plan.ignored.extend(ignored::of_cloud_init(draft));
     }
-    ignored.add(&draft.spec.name, keys);
-    let own = if is_new {
-        let details = summary(draft).into_iter().chain(change.devices.descriptions);
-        let draft = Draft { disks: change.devices.add_disks, ..draft.clone() };
-        let new = NewVm { draft, growths: change.devices.grow_attached };
-        Some(step("create", Work::CreateVm(new.into())).with(details).tied(ties))
+    ignored.add(&draft.spec.name, plan.ignored.clone());
+
+    let mut steps = Vec::new();
+    if is_new {
+        let details = [summary(draft), plan.lines.devices.0].concat();
+        let draft = Draft { disks: devices.add_disks, ..draft.clone() };
+        let new = NewVm { draft, growths: devices.grow_attached };
+        steps.push(step("create", Work::CreateVm(new.into())).with(details).tied(ties));
     } else {
-        let Differences(mut details) = differences;
-        details.extend(change.devices.descriptions.clone());
-        let pending =
-            v1::HardwareChanges { cdrom: None, second_cdrom: None, ..change.hardware.clone() };
-        if keeps_memory && pending != v1::HardwareChanges::default() {
-            let can_grow = draft.spec.ext.max_vcpus > 0 || draft.spec.ext.max_memory_mib > 0;
-            let except = if can_grow { ", except growth within its present maximum" } else { "" };
-            details.push(format!("hardware changes take effect after its next stop{except}"));
+        let details = describe_change(&plan, draft, &vm);
+        let is_disruptive = plan.hardware.secure_boot.is_some() || !devices.removals.is_empty();
+        let Plan { edit, rules, hardware, pool, .. } = plan;
+        let change = VmChange { edit, changes: rules, hardware, devices, pool };
+        if !details.is_empty() {
+            let changing = step("change", Work::ChangeVm(change.into()));
+            steps.push(changing.with(details).tied(ties).disruptive_if(is_disruptive));
         }
-        let replaces_firmware = change.hardware.secure_boot.is_some();
-        details.extend(
-            replaces_firmware
-                .then(|| "this changes the measured boot; suspend BitLocker first".into()),
-        );
-        let is_disruptive = replaces_firmware || !change.devices.removals.is_empty();
-        let changed = step("change", Work::ChangeVm(change.into())).with(details).tied(ties);
-        Some(changed.disruptive_if(is_disruptive)).filter(|step| !step.details.is_empty())
-    };
-    Ok(own.into_iter().chain(power).collect())
+    }
+    match plan.power {
+        Some(Power::Running) => steps.push(step("start", Work::StartVm)),
+        Some(Power::Stopped) => steps.push(step("shut down", Work::ShutDownVm)),
+        _ => {}
+    }
+    Ok(steps)
+}
+
+/// Describes the changes to an existing VM, and what to know about them. A change of its state is a step of its own.
+fn describe_change(plan: &Plan, draft: &Draft, vm: &v1::Vm) -> Vec<String> {
+    let mut lines = [plan.lines.settings.0.as_slice(), &plan.lines.devices.0].concat();
+    let keeps_running = vm.desired == "running" && plan.power != Some(Power::Stopped);
+    let keeps_memory = keeps_running || vm.desired == "saved";
+    let pending = v1::HardwareChanges { cdrom: None, second_cdrom: None, ..plan.hardware.clone() };
+    if keeps_memory && pending != v1::HardwareChanges::default() {
+        let can_grow = draft.spec.ext.max_vcpus > 0 || draft.spec.ext.max_memory_mib > 0;
+        let except = if can_grow { ", except growth within its present maximum" } else { "" };
+        lines.push(format!("hardware changes take effect after its next stop{except}"));
+    }
+    if plan.hardware.secure_boot.is_some() {
+        lines.push("this changes the measured boot; suspend BitLocker first".into());
+    }
+    lines
 }
 
 /// Describes a new VM, without its disks and NICs.
@@ -197,138 +197,6 @@ fn summary(draft: &Draft) -> Vec<String> {
         lines.push(format!("{name}: {text}"));
     }
     lines
-}
-
-fn change(
-    draft: &Draft,
-    vm: v1::Vm,
-    nodes: &[v1::Node],
-    known: &Known<'_>,
-    found: &mut Differences,
-) -> Result<VmChange, Failure> {
-    let is = next_spec(&vm);
-    if draft.encrypt && is.disks.iter().any(|it| !it.read_only && !is_encrypted(&it.path)) {
-        return Err(Failure::new(
-            Exit::Conflict,
-            "it has a plain disk, and `encrypt` only applies to new ones",
-        )
-        .remedy(format!("first run `bell vm disk move {} --all --encrypt`", is.name)));
-    }
-    let devices = Devices::compare(draft, &vm, &is, known)?;
-    let pc = super::hardware::changes(draft, vm.spec.as_ref().map(|_| &is), known, found)?;
-    let mut has = vm.next_settings();
-    let arbiter = crate::legacy::next_arbiter(&vm);
-    has.insert(&table::ARBITER, Value::Text(arbiter.to_owned()));
-    let mut settings = found.of_settings(&has, &draft.settings());
-    let count = |all: &Vec<String>| format!("{} strings", all.len());
-    let strings = draft.spec.options.oem_strings.clone();
-    let mut hardware = v1::HardwareChanges {
-        oem_strings: found
-            .shown_as("oem_strings", is.oem_strings, strings, count)
-            .map(|strings| v1::OemStrings { strings }),
-        ..pc
-    };
-    let mut owners = owner_numbers(&draft.owners, nodes)?;
-    owners.sort_unstable();
-    owners.dedup();
-    let mut changes = v1::VmChanges {
-        possible_owners: found
-            .of_lists("possible_owners", is.possible_owners, owners)
-            .map(node_list),
-        ..rules(draft.rules.clone(), vm.rules.clone().unwrap_or_default(), nodes, found)?
-    };
-    let mut edit = profile(draft.edit.clone().unwrap_or_default(), &vm, found);
-    hardware.take_settings(&mut settings);
-    changes.take_settings(&mut settings);
-    edit.take_settings(&mut settings);
-    // If the applied file sets no `pool`, leave the VM in its current pool. The cluster may have chosen that pool by
-    // itself, as it does for a user who may create VMs in only one pool.
-    let pool = draft.pool.clone().and_then(|pool| found.of("pool", vm.pool, pool));
-    Ok(VmChange { edit, changes, hardware, devices, pool })
-}
-
-fn node_list(ids: Vec<u64>) -> v1::NodeNames {
-    v1::NodeNames { nodes: ids.iter().map(u64::to_string).collect() }
-}
-
-fn rules(
-    wanted: v1::VmChanges,
-    is: v1::VmRules,
-    nodes: &[v1::Node],
-    found: &mut Differences,
-) -> Result<v1::VmChanges, Failure> {
-    let sorted = |mut names: Vec<String>| {
-        names.sort_unstable();
-        names.dedup();
-        names
-    };
-    let preferred = owner_numbers(&wanted.preferred_owners.unwrap_or_default().nodes, nodes)?;
-    let after = sorted(wanted.start_after.unwrap_or_default().vms);
-    let groups = wanted.anti_affinity.unwrap_or_default().groups;
-    let affinity = wanted.affinity.unwrap_or_default().groups;
-    Ok(v1::VmChanges {
-        preferred_owners: found
-            .of_lists("preferred_owners", is.preferred_owners, preferred)
-            .map(node_list),
-        anti_affinity: found
-            .shown_as("anti_affinity", is.anti_affinity, groups, pairs)
-            .map(|groups| v1::Groups { groups }),
-        affinity: found
-            .shown_as("affinity", is.affinity, affinity, pairs)
-            .map(|groups| v1::Groups { groups }),
-        start_after: found
-            .of_lists("start_after", sorted(is.start_after), after)
-            .map(|vms| v1::VmNames { vms }),
-        ..Default::default()
-    })
-}
-
-fn profile(wanted: v1::EditVmRequest, vm: &v1::Vm, found: &mut Differences) -> v1::EditVmRequest {
-    let remove_tags =
-        vm.tags.keys().filter(|it| !wanted.set_tags.contains_key(*it)).cloned().collect();
-    v1::EditVmRequest {
-        remove_tags,
-        monitor: monitor(wanted.monitor, vm, found),
-        set_tags: found
-            .shown_as("tags", vm.tags.clone(), wanted.set_tags, pairs)
-            .unwrap_or_default(),
-        ..Default::default()
-    }
-}
-
-/// Keys that the table `monitor` leaves out keep their values, except the switches, which are off.
-fn monitor(
-    wanted: Option<v1::ApplicationMonitor>,
-    vm: &v1::Vm,
-    found: &mut Differences,
-) -> Option<v1::ApplicationMonitor> {
-    let (is, wanted) = (vm.monitor.clone().unwrap_or_default(), wanted.unwrap_or_default());
-    let command = found.of("monitor", is.command(), wanted.command()).map(str::to_owned);
-    if wanted.command().is_empty() {
-        return command
-            .map(|it| v1::ApplicationMonitor { command: Some(it), ..Default::default() });
-    }
-    let changes = v1::ApplicationMonitor {
-        command,
-        interval_s: wanted
-            .interval_s
-            .and_then(|it| found.of("monitor.interval", is.interval_s(), it)),
-        failures: wanted.failures.and_then(|it| found.of("monitor.failures", is.failures(), it)),
-        start_period_s: wanted
-            .start_period_s
-            .and_then(|it| found.of("monitor.start_period", is.start_period_s(), it)),
-        restart: found.of("monitor.restart", is.restart(), wanted.restart()),
-        delays_dependents: found.of(
-            "monitor.delays_dependents",
-            is.delays_dependents(),
-            wanted.delays_dependents(),
-        ),
-    };
-    if vm.monitor.is_none() {
-        Some(wanted)
-    } else {
-        Some(changes).filter(|it| *it != Default::default())
-    }
 }
 
 #[cfg(test)]

@@ -1,8 +1,8 @@
 //! `bell vm disk set` and `bell vm nic set`. The cluster replaces all options of a device, so those that the command
 //! omits are either copied from the device, or named as reset.
 
+use bellwether_planner::spelled_out;
 use bellwether_proto::v1;
-use bellwether_schema::compare::spelled_out;
 use bellwether_types::text::shell_word;
 
 use super::configure::{conclude, set_hardware};

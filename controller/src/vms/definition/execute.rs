@@ -9,6 +9,7 @@ use bellwether_core::access::pools::PoolChange;
 use bellwether_core::command::Change;
 use bellwether_core::storage::catalog::{VolumeKind, VolumeState};
 use bellwether_core::tasks::work::{Operation, Target};
+use bellwether_planner::Power;
 use bellwether_proto::v1;
 use bellwether_types::TaskId;
 use bellwether_types::vm::Os;
@@ -16,7 +17,7 @@ use bellwether_types::vm::settings::Holder;
 use futures::TryStreamExt;
 use tokio::time::timeout;
 
-use super::plan::{Goal, Plan, or};
+use super::plan::Plan;
 use crate::base::commit::{commit, until};
 use crate::base::controller::Controller;
 use crate::base::error::Error;
@@ -46,7 +47,7 @@ pub async fn run(
     await_earlier_work(controller, &requester.scope, &request).await?;
     let mut plan = Plan::new(controller, requester, &request).await?;
     plan.check(controller, requester, &request)?;
-    let (changes, mut notes) = (plan.found.0.clone(), Vec::new());
+    let (changes, mut notes) = (plan.changes.clone(), Vec::new());
     if changes.is_empty() {
         return Ok(plan.into_message());
     }
@@ -61,10 +62,10 @@ pub async fn run(
     }
     let goal = plan.goal;
     // Stop first and start last, so that hardware changes take effect.
-    if matches!(goal, Some(Goal::Stopped | Goal::Absent)) {
+    if matches!(goal, Some(Power::Stopped | Power::Absent)) {
         set_power(controller, requester, &request, goal).await?;
     }
-    if goal == Some(Goal::Absent) {
+    if goal == Some(Power::Absent) {
         // An empty list would select all disks.
         let only_disks = [request.delete_disks, vec![String::new()]].concat();
         let deleting = requester.needing(Permission::VmDelete);
@@ -257,14 +258,14 @@ async fn set_power(
     controller: &Controller,
     requester: &Requester,
     request: &v1::DefineVmRequest,
-    goal: Option<Goal>,
+    goal: Option<Power>,
 ) -> Result<(), Error> {
     let Some(goal) = goal else { return Ok(()) };
     let now = vm_by_name(controller, &requester.scope, &request.vm)?.vm.unwrap_or_default();
     let powering = requester.needing(Permission::VmPower);
     let (vm, by) = (|| request.vm.clone(), || powering.by.clone());
     let start = v1::StartVmRequest { vm: vm(), node: String::new() };
-    let stops = matches!(goal, Goal::Stopped | Goal::Absent);
+    let stops = matches!(goal, Power::Stopped | Power::Absent);
     // Every state is reached through `running`, so that a guest can shut down without a loss.
     let woken = match now.desired.as_str() {
         "stopped" if stops => return Ok(()),
@@ -280,23 +281,28 @@ async fn set_power(
         _ => v1::VmReply::default(),
     };
     finish(controller, woken.task).await?;
-    let must_run = matches!(goal, Goal::Running | Goal::Saved) || (stops && !request.force);
+    let must_run = matches!(goal, Power::Running | Power::Saved) || (stops && !request.force);
     if must_run && (now.state == "paused" || now.desired == "saved") {
         resume_vm(controller, &powering, v1::VmRequest { vm: vm() }).await?;
     }
     let reply = match goal {
-        Goal::Running => return Ok(()),
-        Goal::Paused => pause_vm(controller, &powering, v1::VmRequest { vm: vm() }).await?,
-        Goal::Saved => {
+        Power::Running => return Ok(()),
+        Power::Paused => pause_vm(controller, &powering, v1::VmRequest { vm: vm() }).await?,
+        Power::Saved => {
             save_vm(controller, &powering, v1::SaveVmRequest { vm: vm(), compress: false }, by())
                 .await?
         }
-        Goal::Stopped | Goal::Absent if request.force => {
+        Power::Stopped | Power::Absent if request.force => {
             stop_vm(controller, &powering, v1::StopVmRequest { vm: vm() }, by()).await?
         }
-        Goal::Stopped | Goal::Absent => {
+        Power::Stopped | Power::Absent => {
             shutdown_vm(controller, &powering, v1::StopVmRequest { vm: vm() }, by()).await?
         }
     };
     finish(controller, reply.task).await
+}
+
+/// The API leaves some default words empty.
+fn or<'a>(word: &'a str, default: &'a str) -> &'a str {
+    if word.is_empty() { default } else { word }
 }

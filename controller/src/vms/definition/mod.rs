@@ -2,10 +2,10 @@
 //!
 //! Nothing is stored. Each request compares again, and calls the handlers of the single operations with the caller's rights.
 
-mod devices;
 mod execute;
 mod plan;
 mod references;
+mod translate;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

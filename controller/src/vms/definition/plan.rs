@@ -1,52 +1,35 @@
-//! Compares a VM with its definition.
-
-use std::collections::BTreeSet;
+//! Plans the requests that make a VM match its definition, and checks that the caller may make them.
 
 use bellwether_core::access::auth::Permission;
 use bellwether_core::storage::catalog::check_name;
-use bellwether_core::vm::hardware::changed;
-use bellwether_core::vm::hardware::drives::cd_in;
+use bellwether_planner::{CurrentVm, DiskPlan, NicPlan, Options, Power, Size, WantedVm, Wording};
 use bellwether_proto::v1;
-use bellwether_schema::compare::{Differences, pairs, spelled_out};
-use bellwether_types::encryption::is_encrypted;
-use bellwether_types::text::excerpt;
-use bellwether_types::vm::settings::{Group, Holder, Values};
+use bellwether_types::vm::settings::Values;
 
+use super::{defined_vm, translate};
 use crate::base::commit::require_tasks;
 use crate::base::controller::Controller;
 use crate::base::error::Error;
 use crate::scope::Requester;
 use crate::scope::censor::censored;
 use crate::scope::lookup::find_vm;
-use crate::vms::definition::defined_vm;
 use crate::vms::deletion::precheck_deletion;
-use crate::vms::profile::describe_vm;
-use crate::vms::settings::get_vm_settings;
 
 const DEVICES_MAX: usize = 16;
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Goal {
-    Running,
-    Stopped,
-    Paused,
-    Saved,
-    Absent,
-}
+const OPTIONS: Options = Options { moves_disks: true, wording: Wording::Definition };
 
 #[derive(Default)]
 pub struct Plan {
     /// Empty for a new VM.
     pub vm: v1::Vm,
-    /// With its pending changes, and with the names of networks.
-    pub spec: v1::VmSpec,
-    pub current: v1::VmDefinition,
-    pub found: Differences,
-    pub problem: Option<String>,
+    current: v1::VmDefinition,
+    /// One line for each change.
+    pub changes: Vec<String>,
+    problem: Option<String>,
 
     /// The plain settings that the definition gives.
     pub settings: Values,
-    pub goal: Option<Goal>,
+    pub goal: Option<Power>,
     pub name: Option<String>,
     pub pool: Option<String>,
     pub edit: v1::EditVmRequest,
@@ -58,18 +41,6 @@ pub struct Plan {
     pub moves: Vec<v1::MoveDiskRequest>,
 }
 
-/// Sets `$current.$field` to `$is`. Gives the wanted value if there is one that differs, and describes that change.
-macro_rules! compare {
-    ($found:expr, $prefix:expr, $current:expr, $wanted:expr, $field:ident, $is:expr) => {{
-        let (key, is) = (
-            format!("{}{}", $prefix, stringify!($field)),
-            $current.$field.insert($is.to_owned()).to_owned(),
-        );
-        $wanted.$field.as_ref().and_then(|wanted| $found.of(&key, is, wanted.to_owned()))
-    }};
-}
-pub(super) use compare;
-
 impl Plan {
     pub async fn new(
         controller: &Controller,
@@ -77,79 +48,118 @@ impl Plan {
         request: &v1::DefineVmRequest,
     ) -> Result<Self, Error> {
         require_tasks(controller)?;
-        let (mut plan, mut wanted) =
-            (Self::default(), request.definition.clone().unwrap_or_default());
-        if wanted.disks.len().max(wanted.nics.len()) > DEVICES_MAX {
+        let definition = request.definition.clone().unwrap_or_default();
+        if definition.disks.len().max(definition.nics.len()) > DEVICES_MAX {
             return Err(Error::invalid(format!(
                 "a definition has at most {DEVICES_MAX} disks or NICs"
             )));
         }
-        let (mut state, mut rules) = ("absent".to_owned(), v1::VmChanges::default());
+        let mut current = CurrentVm::default();
         let mut is_elsewhere = false;
         if let Some(vm) = defined_vm(controller, &requester.scope, request)? {
-            let settings =
-                get_vm_settings(controller, requester, v1::VmRequest { vm: vm.id.to_string() })
-                    .await?
-                    .vm
-                    .unwrap_or_default();
-            plan.vm = describe_vm(controller, &requester.scope, &controller.state(), &vm);
-            plan.spec = spelled_out(&plan.vm, &settings.spec.unwrap_or_default());
-            // Like the other settings, the CD counts as it will be after the next stop.
-            let cd = cd_in(&changed(&vm, &vm.changes).spec, false);
-            let image =
-                cd.and_then(|it| Some(controller.state().volume_at(&it.path)?.name.clone()));
-            plan.vm.cdrom_image = image.unwrap_or_default();
-            rules = settings.rules.unwrap_or_default();
-            state =
-                if plan.vm.state == "paused" { &plan.vm.state } else { &plan.vm.desired }.clone();
+            current = translate::current_vm(controller, requester, &vm).await?;
             // While the other site runs the VM, its copy here is meant to be stopped.
             is_elsewhere = !controller.state().is_owned(vm.id);
-            if wanted.state() == "running" && is_elsewhere {
-                state = "running".into();
+            if definition.state() == "running" && is_elsewhere {
+                current.power = Power::Running;
             }
-        } else {
-            wanted.state.get_or_insert("stopped".into());
         }
-        let goal = compare!(plan.found, "", plan.current, wanted, state, state);
-        plan.goal = goal.as_deref().map(parse_goal).transpose()?;
-        if wanted.state() == "absent" {
-            let doomed = plan
-                .vm
-                .managed_disks
-                .iter()
-                .filter(|(path, _)| request.delete_disks.contains(path));
-            plan.found.0.extend(doomed.map(|(_, name)| format!("delete disk {name}")));
+        let wanted = translate::wanted_vm(controller, &requester.scope, request, &current)?;
+        let mut plan = Self::compare(&definition, &wanted, &current);
+        if wanted.power == Some(Power::Absent) {
+            for (path, name) in &plan.vm.managed_disks {
+                if request.delete_disks.contains(path) {
+                    plan.changes.push(format!("delete disk {name}"));
+                }
+            }
             plan.check_deletion(controller, requester);
             return Ok(plan);
         }
-        let is_given =
-            |key: &str, count: usize| count > 0 || request.clear.iter().any(|it| it == key);
         let is_id = |word: &String| {
             find_vm(controller, &requester.scope, word).is_ok_and(|vm| vm.spec.name != *word)
         };
-        if wanted.start_after.iter().any(is_id) {
+        if plan.problem.is_none() && definition.start_after.iter().any(is_id) {
             plan.problem = Some("`start_after` has an ID; give the VM's name".into());
         }
-        plan.settings = wanted.given_settings()?;
-        plan.compare_settings(&wanted);
-        plan.compare_lists(&wanted, rules, is_given);
-        plan.compare_disks(
-            controller,
-            &requester.scope,
-            &wanted,
-            is_given("disks", wanted.disks.len()),
-        );
-        plan.compare_nics(&wanted.nics, is_given("nics", wanted.nics.len()));
         if let Some(Err(refused)) = plan.name.as_ref().map(|name| check_name("VM", name)) {
             plan.problem = Some(refused.text);
         }
-        if is_elsewhere && (!plan.found.0.is_empty() || !matches!(wanted.state(), "" | "running")) {
+        let wants_other_state = !matches!(wanted.power, None | Some(Power::Running));
+        if is_elsewhere && (!plan.changes.is_empty() || wants_other_state) {
             plan.problem = Some(format!(
                 "VM {} belongs to the other site now; change it there",
-                plan.spec.name
+                current.spec.name
             ));
         }
         Ok(plan)
+    }
+
+    /// Asks the planner, and turns its plan into requests.
+    fn compare(definition: &v1::VmDefinition, wanted: &WantedVm, current: &CurrentVm) -> Self {
+        let planned = bellwether_planner::plan(wanted, current, OPTIONS);
+        let problem = planned.problems.last();
+        let mut plan = Self {
+            vm: current.vm.clone(),
+            current: translate::definition_of(current, wanted, &planned),
+            changes: planned.lines.all(),
+            problem: problem.map(|it| format!("{it}; {}", it.remedy(OPTIONS.wording))),
+            settings: wanted.settings.clone(),
+            goal: planned.power,
+            name: planned.name,
+            pool: planned.pool,
+            edit: planned.edit,
+            rules: planned.rules,
+            hardware: planned.hardware,
+            ..Self::default()
+        };
+        plan.take_disks(planned.disks, definition, current);
+        plan.take_nics(planned.nics, definition);
+        plan
+    }
+
+    fn take_disks(&mut self, disks: DiskPlan, definition: &v1::VmDefinition, current: &CurrentVm) {
+        for added in disks.add {
+            let wanted = &definition.disks[added.position];
+            let mut disk = v1::Disk {
+                format: "raw".into(),
+                bus: wanted.bus().into(),
+                iops: wanted.iops(),
+                mib_s: wanted.mib_s(),
+                ..Default::default()
+            };
+            match added.existing {
+                Some(volume) => disk.path = volume.path,
+                None => self.new_disks.push(v1::NewDisk {
+                    name: wanted.name().into(),
+                    image: wanted.image().into(),
+                    storage: wanted.storage().into(),
+                    bytes: Size::Mib(wanted.size_mib()).bytes(),
+                    encrypt: definition.encrypt() || current.is_encrypted(),
+                    keep_running: true,
+                    ..Default::default()
+                }),
+            }
+            self.hardware.add_disks.push(disk);
+        }
+        self.hardware.set_disks = disks.change;
+        self.hardware.remove_disks = disks.remove.into_iter().map(|it| it.id).collect();
+        self.growths = [disks.grow, disks.grow_added].concat();
+        self.moves = disks.moves;
+    }
+
+    fn take_nics(&mut self, nics: NicPlan, definition: &v1::VmDefinition) {
+        for position in nics.add {
+            let wanted = &definition.nics[position];
+            self.hardware.add_nics.push(v1::Nic {
+                network: wanted.network().into(),
+                mac: wanted.mac().into(),
+                model: wanted.model().into(),
+                mbit_s: wanted.mbit_s(),
+                ..Default::default()
+            });
+        }
+        self.hardware.set_nics = nics.change.into_iter().map(|it| it.nic).collect();
+        self.hardware.remove_nics = nics.remove.into_iter().map(|it| it.id).collect();
     }
 
     /// Finds what would refuse the deletion only after the VM was stopped for it.
@@ -165,81 +175,6 @@ impl Plan {
         self.vm.id.is_empty()
     }
 
-    fn compare_settings(&mut self, wanted: &v1::VmDefinition) {
-        let Self { vm, spec, current, found, .. } = self;
-        macro_rules! of {
-            ($field:ident, $is:expr) => {
-                compare!(found, "", current, wanted, $field, $is)
-            };
-        }
-        let pc = spec.hardware.clone().unwrap_or_default();
-        self.name = of!(name, spec.name);
-        self.pool = of!(pool, vm.pool);
-        let has = vm.next_settings();
-        let mut changes = found.of_settings(&has, &self.settings);
-        current.put_settings(has);
-        self.edit.take_settings(&mut changes);
-        self.rules.take_settings(&mut changes);
-        self.hardware.take_settings(&mut changes);
-        self.hardware.cdrom =
-            of!(cdrom, vm.cdrom_image).map(|image| v1::Cdrom { image, ..Default::default() });
-        if needs_pc(wanted, &self.settings) {
-            self.hardware.machine =
-                found.of("machine", or(&pc.machine, "virt-1"), "pc-1").unwrap_or_default().into();
-        }
-        let writable = spec.disks.iter().filter(|it| !it.read_only);
-        match of!(encrypt, writable.map(|it| is_encrypted(&it.path)).min().unwrap_or(false)) {
-            Some(true) if !vm.id.is_empty() => {
-                self.moves.push(v1::MoveDiskRequest {
-                    all: true,
-                    encrypt: true,
-                    ..Default::default()
-                });
-            }
-            Some(false) => {
-                self.problem =
-                    Some("encrypted disks cannot be made plain; leave `encrypt` out".into())
-            }
-            _ => {}
-        }
-    }
-
-    fn compare_lists(
-        &mut self,
-        wanted: &v1::VmDefinition,
-        is: v1::VmChanges,
-        is_given: impl Fn(&str, usize) -> bool,
-    ) {
-        let Self { current, found, rules, .. } = self;
-        current.tags.clone_from(&self.vm.tags);
-        current.anti_affinity = is.anti_affinity.unwrap_or_default().groups;
-        current.possible_owners = is.possible_owners.unwrap_or_default().nodes;
-        current.start_after = is.start_after.unwrap_or_default().vms;
-        let [tags, groups] = [
-            ("tags", &current.tags, &wanted.tags),
-            ("anti_affinity", &current.anti_affinity, &wanted.anti_affinity),
-        ]
-        .map(|(key, is, new)| {
-            is_given(key, new.len()).then(|| found.shown_as(key, is.clone(), new.clone(), pairs))?
-        });
-        let sorted = |names: &[String]| Vec::from_iter(BTreeSet::from_iter(names.iter().cloned()));
-        let [nodes, vms] = [
-            ("possible_owners", &current.possible_owners, &wanted.possible_owners),
-            ("start_after", &current.start_after, &wanted.start_after),
-        ]
-        .map(|(key, is, new)| {
-            is_given(key, new.len()).then(|| found.of_lists(key, sorted(is), sorted(new)))?
-        });
-        rules.anti_affinity = groups.map(|groups| v1::Groups { groups });
-        rules.possible_owners = nodes.map(|nodes| v1::NodeNames { nodes });
-        rules.start_after = vms.map(|vms| v1::VmNames { vms });
-        if let Some(tags) = tags {
-            self.edit.remove_tags =
-                current.tags.keys().filter(|it| !tags.contains_key(*it)).cloned().collect();
-            self.edit.set_tags = tags;
-        }
-    }
-
     pub fn sets_vm(&self) -> bool {
         self.name.is_some()
             || self.rules != Default::default()
@@ -253,7 +188,7 @@ impl Plan {
         requester: &Requester,
         request: &v1::DefineVmRequest,
     ) -> Result<(), Error> {
-        let (is_deleted, mut pool) = (self.goal == Some(Goal::Absent), self.vm.pool.clone());
+        let (is_deleted, mut pool) = (self.goal == Some(Power::Absent), self.vm.pool.clone());
         let (exists, is_off) = (!self.is_new(), self.is_new() || self.vm.desired == "stopped");
         if !exists && self.goal.is_some() {
             if !requester.scope.rights().has_anywhere(Permission::VmCreate) {
@@ -264,7 +199,7 @@ impl Plan {
                 .pool_for_new(&controller.state(), self.pool.as_deref().unwrap_or_default())?;
         }
         let powers =
-            self.goal.is_some_and(|it| !(is_off && matches!(it, Goal::Stopped | Goal::Absent)));
+            self.goal.is_some_and(|it| !(is_off && matches!(it, Power::Stopped | Power::Absent)));
         let deletes_disks = is_deleted && !request.delete_disks.is_empty();
         let changes_disks =
             (exists && !self.new_disks.is_empty()) || !self.growths.is_empty() || deletes_disks;
@@ -293,7 +228,7 @@ impl Plan {
         v1::VmPlan {
             current: (!self.is_new()).then_some(self.current),
             id: self.vm.id,
-            changes: self.found.0,
+            changes: self.changes,
             notes: self
                 .vm
                 .next_changes
@@ -311,31 +246,5 @@ impl Plan {
                 .collect(),
             addresses: self.vm.addresses,
         }
-    }
-}
-
-/// The API leaves some default words empty.
-pub fn or<'a>(word: &'a str, default: &'a str) -> &'a str {
-    if word.is_empty() { default } else { word }
-}
-
-fn needs_pc(it: &v1::VmDefinition, settings: &Values) -> bool {
-    settings.clone().without_defaults().iter().any(|(setting, _)| setting.group == Group::Pc)
-        || !it.cdrom().is_empty()
-        || it.disks.iter().any(|disk| disk.bus() == "sata")
-        || it.nics.iter().any(|nic| nic.model() == "e1000")
-}
-
-fn parse_goal(word: &str) -> Result<Goal, Error> {
-    match word {
-        "running" => Ok(Goal::Running),
-        "stopped" => Ok(Goal::Stopped),
-        "paused" => Ok(Goal::Paused),
-        "saved" => Ok(Goal::Saved),
-        "absent" => Ok(Goal::Absent),
-        _ => Err(Error::invalid(format!(
-            "unknown state `{}`; give running, stopped, paused, saved or absent",
-            excerpt(word)
-        ))),
     }
 }

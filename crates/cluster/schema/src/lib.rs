@@ -3,7 +3,6 @@
 #![forbid(unsafe_code)]
 
 mod codes;
-pub mod compare;
 mod constraints;
 mod decode;
 mod encode;

@@ -1,0 +1,240 @@
+//! Translates between definitions and the planner's types.
+
+use bellwether_core::storage::catalog::VolumeKind;
+use bellwether_core::vm::hardware::changed;
+use bellwether_core::vm::hardware::drives::cd_in;
+use bellwether_core::{State, Vm};
+use bellwether_planner::{
+    AttachedDisk, Cd, CurrentVm, DiskId, DiskOptions, Place, Plan, Power, Size, Volume, WantedDisk,
+    WantedNic, WantedVm, bus_or_model, spelled_out, unpaired,
+};
+use bellwether_proto::v1;
+use bellwether_types::text::excerpt;
+use bellwether_types::vm::MachineType;
+use bellwether_types::vm::settings::{Group, Values};
+
+use crate::base::controller::Controller;
+use crate::base::error::Error;
+use crate::scope::{Requester, Scope};
+use crate::storage::volumes::find_volume;
+use crate::vms::profile::describe_vm;
+use crate::vms::settings::get_vm_settings;
+
+const MIB: u64 = 1 << 20;
+
+/// The VM with names for its networks, nodes and CD, as a definition has them.
+pub async fn current_vm(
+    controller: &Controller,
+    requester: &Requester,
+    vm: &Vm,
+) -> Result<CurrentVm, Error> {
+    let request = v1::VmRequest { vm: vm.id.to_string() };
+    let named = get_vm_settings(controller, requester, request).await?.vm.unwrap_or_default();
+    let state = controller.state();
+    let mut shown = describe_vm(controller, &requester.scope, &state, vm);
+    // Like the other settings, the CD counts as it will be after the next stop.
+    let cd = cd_in(&changed(vm, &vm.changes).spec, false);
+    let image = cd.and_then(|cd| Some(state.volume_at(&cd.path)?.name.clone()));
+    shown.cdrom_image = image.unwrap_or_default();
+    let spec = spelled_out(&shown, &named.spec.unwrap_or_default());
+    let mut disks = Vec::new();
+    for disk in &spec.disks {
+        if let Some(volume) = managed_disk(&state, &disk.path, &shown.id) {
+            disks.push(AttachedDisk { disk: disk.clone(), volume: Some(volume) });
+        }
+    }
+    Ok(CurrentVm {
+        power: if shown.state == "paused" { Power::Paused } else { parse_power(&shown.desired)? },
+        settings: shown.next_settings(),
+        possible_owners: named.rules.unwrap_or_default().possible_owners.unwrap_or_default().nodes,
+        vm: shown,
+        spec,
+        disks,
+    })
+}
+
+/// The managed disk at `path`, as the VM with the ID `vm_id` could have it.
+fn managed_disk(state: &State, path: &str, vm_id: &str) -> Option<Volume> {
+    let volume = state.volume_at(path.as_ref())?;
+    if volume.kind != VolumeKind::Disk {
+        return None;
+    }
+    Some(Volume {
+        name: volume.name.clone(),
+        path: path.to_owned(),
+        storage: volume.storage.clone(),
+        bytes: volume.bytes,
+        is_from_image: !volume.source.is_empty(),
+        is_taken: state.users_of(path).any(|vm| vm.id.to_string() != vm_id),
+    })
+}
+
+pub fn wanted_vm(
+    controller: &Controller,
+    scope: &Scope,
+    request: &v1::DefineVmRequest,
+    current: &CurrentVm,
+) -> Result<WantedVm, Error> {
+    let definition = request.definition.clone().unwrap_or_default();
+    let power = match &definition.state {
+        Some(word) => Some(parse_power(word)?),
+        None if current.is_new() => Some(Power::Stopped),
+        None => None,
+    };
+    if power == Some(Power::Absent) {
+        return Ok(WantedVm { power, ..WantedVm::default() });
+    }
+    let settings = definition.given_settings()?;
+    let machine = if needs_pc(&definition, &settings) { Some(MachineType::Pc1) } else { None };
+    let mut disks = Vec::new();
+    for disk in &definition.disks {
+        let existing = match find_volume(controller, scope, VolumeKind::Disk, disk.name()) {
+            Ok(found) => managed_disk(&controller.state(), &found.path, &current.vm.id),
+            Err(_) => None,
+        };
+        disks.push(wanted_disk(disk, existing));
+    }
+    let nics = Vec::from_iter(definition.nics.iter().map(wanted_nic));
+    Ok(WantedVm {
+        power,
+        name: definition.name,
+        pool: definition.pool,
+        settings,
+        tags: if_given(request, "tags", definition.tags),
+        possible_owners: if_given(request, "possible_owners", definition.possible_owners),
+        anti_affinity: if_given(request, "anti_affinity", definition.anti_affinity),
+        start_after: if_given(request, "start_after", definition.start_after),
+        machine,
+        cdrom: definition.cdrom.map(Cd::Image),
+        encrypt: definition.encrypt,
+        disks: if_given(request, "disks", disks),
+        nics: if_given(request, "nics", nics),
+        ..WantedVm::default()
+    })
+}
+
+/// An empty list or map counts as unspecified, unless the request clears it.
+fn if_given<T>(request: &v1::DefineVmRequest, key: &str, items: T) -> Option<T>
+where
+    for<'a> &'a T: IntoIterator,
+{
+    let is_empty = (&items).into_iter().next().is_none();
+    if is_empty && !request.clear.iter().any(|cleared| cleared == key) {
+        return None;
+    }
+    Some(items)
+}
+
+fn wanted_disk(disk: &v1::DiskDefinition, existing: Option<Volume>) -> WantedDisk {
+    WantedDisk {
+        id: if disk.name().is_empty() { DiskId::First } else { DiskId::Name(disk.name().into()) },
+        existing,
+        image: disk.image.clone(),
+        size: disk.size_mib.map(Size::Mib),
+        storage: disk.storage.clone(),
+        options: DiskOptions {
+            bus: disk.bus.clone(),
+            iops: disk.iops,
+            mib_s: disk.mib_s,
+            ..DiskOptions::default()
+        },
+    }
+}
+
+fn wanted_nic(nic: &v1::NicDefinition) -> WantedNic {
+    WantedNic {
+        mac: nic.mac.clone().filter(|mac| !mac.is_empty()),
+        place: nic.network.clone().map(Place::Network),
+        model: nic.model.clone(),
+        mbit_s: nic.mbit_s,
+        ..WantedNic::default()
+    }
+}
+
+fn needs_pc(it: &v1::VmDefinition, settings: &Values) -> bool {
+    settings.clone().without_defaults().iter().any(|(setting, _)| setting.group == Group::Pc)
+        || !it.cdrom().is_empty()
+        || it.disks.iter().any(|disk| disk.bus() == "sata")
+        || it.nics.iter().any(|nic| nic.model() == "e1000")
+}
+
+fn parse_power(word: &str) -> Result<Power, Error> {
+    Power::from_word(word).ok_or_else(|| {
+        Error::invalid(format!(
+            "unknown state `{}`; give running, stopped, paused, saved or absent",
+            excerpt(word)
+        ))
+    })
+}
+
+/// The definition that the VM has now, for `VmPlan.current`.
+pub fn definition_of(current: &CurrentVm, wanted: &WantedVm, plan: &Plan) -> v1::VmDefinition {
+    let state = Some(current.power.as_str().to_owned());
+    if wanted.power == Some(Power::Absent) {
+        return v1::VmDefinition { state, ..Default::default() };
+    }
+    let rules = current.vm.rules.clone().unwrap_or_default();
+    let mut definition = v1::VmDefinition {
+        state,
+        name: Some(current.spec.name.clone()),
+        pool: Some(current.vm.pool.clone()),
+        cdrom: Some(current.vm.cdrom_image.clone()),
+        encrypt: Some(current.is_encrypted()),
+        tags: current.vm.tags.clone(),
+        anti_affinity: rules.anti_affinity,
+        possible_owners: current.possible_owners.clone(),
+        start_after: rules.start_after,
+        disks: in_wanted_order(&current.disks, &plan.disks.partners, disk_definition),
+        nics: in_wanted_order(&current.spec.nics, &plan.nics.partners, nic_definition),
+        ..Default::default()
+    };
+    definition.put_settings(current.settings.clone());
+    // An address is returned as the caller wrote it, so that a client sees no difference in its case.
+    for (nic, wanted) in definition.nics.iter_mut().zip(wanted.nics.iter().flatten()) {
+        if nic.mac.is_some() && wanted.mac.is_some() {
+            nic.mac.clone_from(&wanted.mac);
+        }
+    }
+    definition
+}
+
+/// Has an empty entry for each wanted device that is missing, and the unwanted devices at the end.
+fn in_wanted_order<E, D: Default>(
+    devices: &[E],
+    partners: &[Option<usize>],
+    define: fn(&E) -> D,
+) -> Vec<D> {
+    let mut definitions = Vec::new();
+    for partner in partners {
+        definitions.push(match partner {
+            Some(position) => define(&devices[*position]),
+            None => D::default(),
+        });
+    }
+    for position in unpaired(partners, devices.len()) {
+        definitions.push(define(&devices[position]));
+    }
+    definitions
+}
+
+fn disk_definition(attached: &AttachedDisk) -> v1::DiskDefinition {
+    let volume = attached.volume.clone().unwrap_or_default();
+    v1::DiskDefinition {
+        name: Some(volume.name),
+        image: None,
+        size_mib: Some(volume.bytes.div_ceil(MIB)),
+        storage: Some(volume.storage),
+        bus: Some(bus_or_model(&attached.disk.bus).into()),
+        iops: Some(attached.disk.iops),
+        mib_s: Some(attached.disk.mib_s),
+    }
+}
+
+fn nic_definition(nic: &v1::Nic) -> v1::NicDefinition {
+    v1::NicDefinition {
+        network: Some(nic.network.clone()),
+        mac: Some(nic.mac.clone()),
+        model: Some(bus_or_model(&nic.model).into()),
+        mbit_s: Some(nic.mbit_s),
+    }
+}
