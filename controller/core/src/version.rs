@@ -4,7 +4,7 @@
 //! |---|---|
 //! | 1 | the first release; the log, snapshots and Raft messages are in postcard |
 //! | 2 | they are in Protocol Buffers; the capabilities of nodes; site and rack labels; storages, volumes, networks, VM profiles, backups and disaster recovery; users, pools, the audit log and notifications; the machine type `pc-1`; migration over the network |
-//! | 3 | references to VMs and disks by ID; the portable definition of a VM; readiness tests; tasks for all long work; facts beside messages; imports and exports; the deletion of a VM with its disks; lasting generation IDs; guest reboots that are no failure; machine revisions; application monitors; managed Ceph; fault tolerance; encrypted disks; thin checkpoints |
+//! | 3 | references to VMs and disks by ID; the portable form of a VM; readiness tests; tasks for all long work; facts beside messages; imports and exports; the deletion of a VM with its disks; lasting generation IDs; guest reboots that are no failure; machine revisions; application monitors; managed Ceph; fault tolerance; encrypted disks; thin checkpoints |
 //! | 4 | reserved for the commands and behaviour that release 0.4 adds |
 //!
 //! The leader raises the version once every controller has reported that it supports a higher one. Until then any

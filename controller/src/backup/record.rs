@@ -1,4 +1,4 @@
-//! A VM's [`Definition`] in the form that backups and replicas store (the VM's *record*), and the list of the VM's
+//! A [`PortableVm`] in the form that backups and replicas store (the VM's *record*), and the list of the VM's
 //! files.
 
 mod pending;
@@ -9,8 +9,8 @@ mod tests;
 use std::path::{Path, PathBuf};
 
 use bellwether_core::storage::catalog::{VolumeKind, VolumeState};
-use bellwether_core::vm::definition::{Definition, Forward, NicSettings};
 use bellwether_core::vm::hardware::drives::{self, is_cd};
+use bellwether_core::vm::portable::{Forward, NicSettings, PortableVm};
 use bellwether_core::vm::profile::Quarantine;
 use bellwether_core::{State, Vm};
 use bellwether_proto::v1;
@@ -66,12 +66,12 @@ pub fn sources(state: &State, vm: &Vm) -> Vec<v1::BackupSource> {
 
 pub fn of(state: &State, vm: &Vm) -> v1::BackedUpVm {
     #[rustfmt::skip]
-    let Definition {
+    let PortableVm {
         mut spec, changes, rules, affinity, arbiter, tags, values, profile_settings, nics, forwards, quarantine,
         generation_seed, monitor,
         // Elsewhere, a pool of this name may be someone else's. The cluster itself remembers a deleted VM's pool.
         pool: _,
-    } = Definition::of(state, vm);
+    } = PortableVm::of(state, vm);
     let [cdrom, second_cdrom] = [false, true].map(|is_second| {
         let cd = drives::take_cd(&mut spec, is_second)?;
         let image = state.volume_at(&cd.path).filter(|it| it.kind == VolumeKind::Image);

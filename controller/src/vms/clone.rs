@@ -9,8 +9,8 @@ use bellwether_core::command::Change;
 use bellwether_core::storage::catalog::{CopiedAt, VolumeKind};
 use bellwether_core::tasks::task::TaskRequest;
 use bellwether_core::tasks::work::Target;
-use bellwether_core::vm::definition::{Definition, Purpose};
 use bellwether_core::vm::hardware::in_words;
+use bellwether_core::vm::portable::{PortableVm, Purpose};
 use bellwether_core::{Actor, Checkpoint};
 use bellwether_core::{Outcome, TaskKind, Vm};
 use bellwether_proto::v1;
@@ -177,8 +177,8 @@ fn draft_clone(
         )));
     }
     let state = controller.state();
-    let definition = Definition::of(&state, source).for_purpose(Purpose::Clone);
-    let (mut clone, _no_forwards) = definition.into_vm(id);
+    let portable = PortableVm::of(&state, source).for_purpose(Purpose::Clone);
+    let (mut clone, _no_forwards) = portable.into_vm(id);
     clone.spec.name = name.into();
     for (index, disk) in clone.spec.disks.iter_mut().enumerate().filter(|(_, it)| !it.read_only) {
         disk.path = placeholder(index);

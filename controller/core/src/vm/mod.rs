@@ -1,10 +1,10 @@
-//! A VM's hardware, profile, checkpoints and portable definition.
+//! A VM's hardware, profile, checkpoints and portable form.
 
 pub(crate) mod apply;
 pub mod checkpoint;
-pub mod definition;
 pub mod hardware;
 pub mod monitor;
+pub mod portable;
 mod precheck;
 pub mod profile;
 pub mod state_file;

@@ -1,13 +1,13 @@
-//! Reads a VM's record, which is its definition as a backup or replica stores it. Looks up in this cluster the
+//! Reads a VM's record, which is its portable form as a backup or replica stores it. Looks up in this cluster the
 //! networks, nodes and VMs that the record names.
 
 use std::collections::BTreeSet;
 use std::str::FromStr;
 
 use bellwether_core::version::{BY_ID, CATALOG, REVISIONS, THIRD_REVISION};
-use bellwether_core::vm::definition::{Definition, Forward, NicSettings, Purpose};
 use bellwether_core::vm::hardware::drives::is_cd;
 use bellwether_core::vm::hardware::named_settings;
+use bellwether_core::vm::portable::{Forward, NicSettings, PortableVm, Purpose};
 use bellwether_core::vm::profile::{Edit, Profile, Quarantine};
 use bellwether_core::{State, Vm};
 use bellwether_proto::{rules, v1};
@@ -21,10 +21,10 @@ use super::{QUARANTINE_RULES, WITHOUT_NICS, pending};
 use crate::base::commit::refusal;
 use crate::base::error::Error;
 
-/// A VM's definition from a backup or replica, after the networks, nodes and VMs that it names have been looked up in
+/// A VM from a backup or replica, after the networks, nodes and VMs that it names have been looked up in
 /// this cluster. It still has its old file paths, and it has no CD.
 pub struct Recorded {
-    pub definition: Definition,
+    pub portable: PortableVm,
     /// Notes on the settings that this cluster cannot provide.
     pub notes: Vec<String>,
 }
@@ -51,21 +51,20 @@ pub fn revive(
         record.spec.iter_mut().for_each(|spec| spec.nics.clear());
         record.networks.clear();
     }
-    let Recorded { definition, mut notes } = read(state, &record, name)?;
-    let own_tap = definition.spec.nics.iter().find(|nic| !nic.options.tap.is_empty());
+    let Recorded { portable, mut notes } = read(state, &record, name)?;
+    let own_tap = portable.spec.nics.iter().find(|nic| !nic.options.tap.is_empty());
     if let Some(nic) = own_tap.filter(|_| nics == Nics::NewAddresses) {
         return Err(Error::refused(format!(
             "the VM has a NIC on the tap device {}, which two VMs cannot share; {WITHOUT_NICS}",
             nic.options.tap
         )));
     }
-    if !definition.changes.is_empty() || !record.other_pending.is_empty() {
+    if !portable.changes.is_empty() || !record.other_pending.is_empty() {
         notes.push("hardware changes that were pending at the backup were dropped".into());
     }
     let for_nics = if nics == Nics::OldAddresses { Purpose::Restore } else { Purpose::RestoreAs };
-    let mut definition =
-        definition.with_plain_settings_for(purpose).with_other_settings_for(for_nics);
-    for NicSettings { network, address, .. } in &mut definition.nics {
+    let mut portable = portable.with_plain_settings_for(purpose).with_other_settings_for(for_nics);
+    for NicSettings { network, address, .. } in &mut portable.nics {
         let overlay = state.network(network).ok().and_then(|it| it.overlay.as_ref());
         // Request the old IP address only at cluster version `BY_ID` or later. From that version on, the commit assigns
         // another address if the requested one is taken.
@@ -74,14 +73,14 @@ pub fn revive(
             notes.push(format!("its address {old} on network {network} is not kept"));
         }
     }
-    let (mut vm, forwards) = definition.into_vm(id);
+    let (mut vm, forwards) = portable.into_vm(id);
     // Drop dependencies that do not exist as VMs here, such as those that are only replicas.
     vm.rules.start_after.retain(|other| state.vms.contains_key(other));
     notes.extend(state.drop_conflicting_rules(&mut vm));
     Ok((vm, forwards, notes))
 }
 
-/// Reads the VM definition that a backup or replica stores (its record), and resolves its references in this cluster. A
+/// Reads the record that a backup or replica stores of a VM, and resolves its references in this cluster. A
 /// malformed record gives DATA_LOSS, whose message is a sentence fragment for the caller to complete.
 pub fn read(state: &State, record: &v1::BackedUpVm, name: &str) -> Result<Recorded, Error> {
     let mut whole = record.clone();
@@ -117,7 +116,7 @@ pub fn read(state: &State, record: &v1::BackedUpVm, name: &str) -> Result<Record
     rules.preferred_owners.retain(is_known);
     let nics = spec.nics.iter_mut().zip(&networks);
     let nics = nics.map(|(nic, old)| read_nic(state, nic, old, quarantined));
-    let definition = Definition {
+    let portable = PortableVm {
         nics: nics.collect::<Result<_, _>>()?,
         spec,
         changes: pending::decode(pending.unwrap_or_default())?,
@@ -133,8 +132,8 @@ pub fn read(state: &State, record: &v1::BackedUpVm, name: &str) -> Result<Record
         monitor: monitor.map(|it| crate::vms::monitor::merged(None, it)).transpose()?,
         generation_seed,
     };
-    check_version(state, &definition)?;
-    check_limits(&definition).map(|()| Recorded { definition, notes })
+    check_version(state, &portable)?;
+    check_limits(&portable).map(|()| Recorded { portable, notes })
 }
 
 /// The recorded plain settings that a profile holds.
@@ -147,9 +146,9 @@ fn profile_settings(record: &v1::BackedUpVm) -> Result<Values, Error> {
     Ok(profile.setting_values())
 }
 
-/// Refuses a definition with a setting that not all of this cluster's controllers can keep.
-fn check_version(state: &State, definition: &Definition) -> Result<(), Error> {
-    let Definition { spec, changes, monitor, profile_settings, .. } = definition;
+/// Refuses a portable form with a setting that not all of this cluster's controllers can keep.
+fn check_version(state: &State, portable: &PortableVm) -> Result<(), Error> {
+    let PortableVm { spec, changes, monitor, profile_settings, .. } = portable;
     let mut settings = spec.setting_values();
     settings.extend(profile_settings.clone());
     let mut needed = settings.without_defaults().min_version();
@@ -170,15 +169,15 @@ fn check_version(state: &State, definition: &Definition) -> Result<(), Error> {
     Ok(())
 }
 
-/// Checks a recorded definition against the same limits as an operator's edit.
-fn check_limits(definition: &Definition) -> Result<(), Error> {
+/// Checks a record against the same limits as an operator's edit.
+fn check_limits(portable: &PortableVm) -> Result<(), Error> {
     let mut edit = Edit {
-        set_tags: definition.tags.clone(),
-        set_values: definition.values.clone(),
-        monitor: definition.monitor.clone(),
+        set_tags: portable.tags.clone(),
+        set_values: portable.values.clone(),
+        monitor: portable.monitor.clone(),
         ..Edit::default()
     };
-    edit.take_settings(&mut definition.profile_settings.clone());
+    edit.take_settings(&mut portable.profile_settings.clone());
     Profile::default().edited(edit).map(drop).map_err(refusal)
 }
 

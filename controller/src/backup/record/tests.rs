@@ -2,8 +2,8 @@ use bellwether_core::dr::{ReplicaVm, Replication};
 use bellwether_core::network::{Network, Overlay, PortForward};
 use bellwether_core::standby::FaultTolerance;
 use bellwether_core::state::{Cluster, Index};
-use bellwether_core::vm::definition::Purpose;
 use bellwether_core::vm::monitor::Monitor;
+use bellwether_core::vm::portable::Purpose;
 use bellwether_core::vm::profile::{Attachment, Edit, Profile, Quarantine};
 use bellwether_core::{HardwareChange, Node, version};
 use bellwether_types::vm::settings::{Assignment, Setting, Values};
@@ -103,7 +103,7 @@ const DB: u128 = 6;
 /// Returns cluster 1 and a VM whose settings all differ from the defaults. The cluster also has the VM that this one
 /// starts after. The VM boots a kernel directly, which rules out UEFI and a boot order, so those have a test of their
 /// own.
-fn with_every_setting() -> (State, Definition) {
+fn with_every_setting() -> (State, PortableVm) {
     let mac = Mac::of(id(7), 0);
     let hardware = Hardware {
         machine: MachineType::Pc1,
@@ -150,7 +150,7 @@ fn with_every_setting() -> (State, Definition) {
     };
     let (address, firewall) =
         ("10.1.0.9".parse().ok(), vec!["in,accept,tcp,port=22".parse().unwrap()]);
-    let definition = Definition {
+    let portable = PortableVm {
         spec: with_every_extension(spec),
         monitor: Some(Monitor { command: "true".into(), restart: true, ..Monitor::default() }),
         profile_settings: profile_settings(FaultTolerance::Drop),
@@ -167,7 +167,7 @@ fn with_every_setting() -> (State, Definition) {
         generation_seed: 5,
     };
     let mut state = site(1);
-    add(&mut state, definition.clone().into_vm(id(7)).0);
+    add(&mut state, portable.clone().into_vm(id(7)).0);
     add(
         &mut state,
         Vm::new(
@@ -179,7 +179,7 @@ fn with_every_setting() -> (State, Definition) {
     );
     let overlay = state.catalog.networks.get_mut("lan").unwrap().overlay.as_mut().unwrap();
     overlay.forwards.push(PortForward { is_udp: true, port: 53, vm: id(7), to_port: 5353 });
-    (state, definition)
+    (state, portable)
 }
 
 fn profile_settings(fault_tolerance: FaultTolerance) -> Values {
@@ -234,9 +234,9 @@ fn record_of_web(state: &State) -> v1::BackedUpVm {
     of(state, &state.vms[&id(7)])
 }
 
-/// The VM's definition in a cluster without port forwards.
-fn definition(vm: &Vm) -> Definition {
-    Definition::of(&State::default(), vm)
+/// The VM's portable form in a cluster without port forwards.
+fn portable(vm: &Vm) -> PortableVm {
+    PortableVm::of(&State::default(), vm)
 }
 
 /// Returns the VM that a replica site would create from `record`, and the notes on how that VM differs from the
@@ -259,15 +259,15 @@ fn arrive(state: &State, record: &v1::BackedUpVm) -> (Vm, String) {
 #[test]
 fn clone_and_restore_keep_the_documented_settings() {
     let (mut state, all) = with_every_setting();
-    assert_eq!(Definition::of(&state, &state.vms[&id(7)]), all);
+    assert_eq!(PortableVm::of(&state, &state.vms[&id(7)]), all);
     let record = record_of_web(&state);
-    let stopped = Definition { changes: Vec::new(), forwards: Vec::new(), ..all.clone() };
+    let stopped = PortableVm { changes: Vec::new(), forwards: Vec::new(), ..all.clone() };
     let mut new_guest = stopped.clone();
     (new_guest.spec.nics[0].mac, new_guest.nics[0].address) = (None, None);
     new_guest.nics[0].mac = Mac::of(id(8), 0);
 
     let (mut clone, forwards) = all.clone().for_purpose(Purpose::Clone).into_vm(id(8));
-    assert_eq!((definition(&clone), forwards), (new_guest.clone(), Vec::new()));
+    assert_eq!((portable(&clone), forwards), (new_guest.clone(), Vec::new()));
     // The clone cannot have both affinity and anti-affinity with its source.
     assert!(state.check_affinity(&clone).is_err());
     assert_eq!(state.drop_conflicting_rules(&mut clone).len(), 1);
@@ -284,14 +284,14 @@ fn clone_and_restore_keep_the_documented_settings() {
     let (copy, forwards, _) =
         revive(&state, &record, (id(8), "web"), Nics::NewAddresses, Purpose::RestoreAs).unwrap();
     assert_eq!(
-        (definition(&copy), forwards),
-        (Definition { pool: String::new(), ..new_guest }, Vec::new())
+        (portable(&copy), forwards),
+        (PortableVm { pool: String::new(), ..new_guest }, Vec::new())
     );
     let (again, forwards, notes) =
         revive(&state, &record, (id(8), "web"), Nics::OldAddresses, Purpose::Restore).unwrap();
     assert_eq!(
-        (definition(&again), forwards),
-        (Definition { pool: String::new(), ..stopped }, all.forwards)
+        (portable(&again), forwards),
+        (PortableVm { pool: String::new(), ..stopped }, all.forwards)
     );
     assert_eq!(notes, ["hardware changes that were pending at the backup were dropped"]);
 }
@@ -305,7 +305,7 @@ fn uefi_and_boot_order_are_preserved_for_a_vm_without_a_kernel() {
     let hardware = &mut vm.spec.options.hardware;
     (hardware.firmware, hardware.boot_order) = (Firmware::Uefi, vec![BootDevice::Network]);
     let (hardware, record) = (hardware.clone(), record_of_web(&state));
-    let clone = definition(&state.vms[&id(7)]).for_purpose(Purpose::Clone).into_vm(id(8)).0;
+    let clone = portable(&state.vms[&id(7)]).for_purpose(Purpose::Clone).into_vm(id(8)).0;
     let restored =
         revive(&state, &record, (id(8), "copy"), Nics::NewAddresses, Purpose::RestoreAs).unwrap().0;
     for copy in [clone, restored, arrive(&site(2), &record).0] {
@@ -317,7 +317,7 @@ fn uefi_and_boot_order_are_preserved_for_a_vm_without_a_kernel() {
 #[test]
 fn test_copy_and_checkpoint_keep_the_documented_settings() {
     let (state, all) = with_every_setting();
-    let test = Definition {
+    let test = PortableVm {
         monitor: None,
         profile_settings: profile_settings(FaultTolerance::Off),
         spec: all.spec.clone().map(|it| VmSpec { priority: 0, ..it }),
@@ -350,10 +350,10 @@ fn every_setting_follows_a_vm_to_the_other_site_every_time() {
     let (mut home, all) = with_every_setting();
     let mut away = site(2);
     let (arrived, notes) = arrive(&away, &record_of_web(&home));
-    let returned = Definition { forwards: Vec::new(), pool: String::new(), ..all };
+    let returned = PortableVm { forwards: Vec::new(), pool: String::new(), ..all };
     let mut expected = returned.clone();
     (expected.spec.possible_owners, expected.rules.preferred_owners) = <_>::default();
-    assert_eq!(definition(&arrived), expected);
+    assert_eq!(portable(&arrived), expected);
     assert!(notes.contains("port forwards stay"), "{notes}");
 
     // The home site still has a stale copy of the VM. That copy has another name, and lacks all of these settings
@@ -363,7 +363,7 @@ fn every_setting_follows_a_vm_to_the_other_site_every_time() {
     (stale.spec.name, stale.rules.preferred_owners) = ("former".into(), vec![NodeId(1)]);
     add(&mut home, stale);
     let (back, _) = arrive(&home, &record_of_web(&away));
-    assert_eq!(definition(&back), returned);
+    assert_eq!(portable(&back), returned);
 
     // Removing a setting is replicated too.
     add(&mut home, back);
@@ -443,7 +443,7 @@ fn a_named_setting_reaches_the_copies_that_keep_it_or_the_record_is_refused() {
 
         home.version = version::LATEST;
         let away = State { version: version::LATEST, ..site(2) };
-        let clone = definition(&home.vms[&id(7)]).for_purpose(Purpose::Clone).into_vm(id(8)).0;
+        let clone = portable(&home.vms[&id(7)]).for_purpose(Purpose::Clone).into_vm(id(8)).0;
         let mut copies =
             vec![(Purpose::Clone, clone), (Purpose::Replica, arrive(&away, &record).0)];
         for purpose in [Purpose::Restore, Purpose::RestoreAs, Purpose::Test] {

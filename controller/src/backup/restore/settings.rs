@@ -7,7 +7,7 @@ use bellwether_core::access::auth::Permission;
 use bellwether_core::network::Network;
 use bellwether_core::network::PortForward;
 use bellwether_core::storage::catalog::{CatalogChange, VolumeKind};
-use bellwether_core::vm::definition::Forward;
+use bellwether_core::vm::portable::Forward;
 use bellwether_core::vm::profile::{Attachment, ProfileChange, Quarantine};
 use bellwether_core::{State, Vm, all_nics};
 use bellwether_proto::v1;

@@ -16,7 +16,7 @@ use bellwether_core::command::Change;
 use bellwether_core::placement::planner::{self, PlacementRequest};
 use bellwether_core::tasks::work::Target;
 use bellwether_core::version::TEST_VMS;
-use bellwether_core::vm::definition::{Definition, Purpose};
+use bellwether_core::vm::portable::{PortableVm, Purpose};
 use bellwether_core::{Desired, Place, State, Vm};
 use bellwether_proto::v1;
 use bellwether_types::capability::NETWORKS;
@@ -201,9 +201,8 @@ impl Trial<'_> {
         let order =
             super::Order { access, request, backup: backup.clone(), purpose: Purpose::Test };
         let mut restore = draft_restore(controller, order, &record, task)?;
-        let definition =
-            Definition::of(&controller.state(), &restore.vm).for_purpose(Purpose::Test);
-        restore.vm = definition.into_vm(self.id).0;
+        let portable = PortableVm::of(&controller.state(), &restore.vm).for_purpose(Purpose::Test);
+        restore.vm = portable.into_vm(self.id).0;
         restore.vm.spec.restart = RestartPolicy::default();
         restore.vm.profile.heartbeat_restart_s = 0;
         restore.vm.profile.description =

@@ -6,8 +6,8 @@ use std::net::Ipv4Addr;
 use bellwether_core::dr::{ADDRESS_VALUE, Replication};
 use bellwether_core::network::Overlay;
 use bellwether_core::version::BY_ID;
-use bellwether_core::vm::definition::Purpose;
 use bellwether_core::vm::hardware::changed;
+use bellwether_core::vm::portable::Purpose;
 use bellwether_core::vm::profile::{Attachment, Edit, Profile};
 use bellwether_core::{HardwareChange, State, Vm, all_nics};
 use bellwether_proto::v1;
@@ -99,19 +99,19 @@ impl<'a> Arrival<'a> {
         // Clear the cluster ID, so that the record's node IDs match no node here.
         record.cluster_id.clear();
         let recorded = record::read(self.state, &record, &name);
-        let Recorded { definition, mut notes } = recorded.map_err(|error| match error.kind() {
+        let Recorded { portable, mut notes } = recorded.map_err(|error| match error.kind() {
             ErrorKind::Damaged => invalid(sent, error.message()),
             _ => error,
         })?;
         if kept.is_some() {
             notes.clear();
-        } else if !definition.forwards.is_empty() {
+        } else if !portable.forwards.is_empty() {
             notes.push("its port forwards stay at the other site".into());
         }
         if name != sent.name && kept.is_none() {
             notes.push(format!("it is named {name} here, because another VM has its name"));
         }
-        let (mut vm, _no_forwards) = definition.for_purpose(Purpose::Replica).into_vm(id);
+        let (mut vm, _no_forwards) = portable.for_purpose(Purpose::Replica).into_vm(id);
         for (path, file) in record::paths(&mut vm.spec).into_iter().zip(&files) {
             let local = paths.get(&file.name).ok_or_else(|| invalid(sent, "a file is missing"))?;
             *path = local.into();

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
-use bellwether_core::vm::definition::{Definition, Purpose};
+use bellwether_core::vm::portable::{PortableVm, Purpose};
 use bellwether_core::vm::profile::Attachment;
 use bellwether_core::{State, Vm, all_nics};
 use bellwether_proto::v1;
@@ -104,7 +104,7 @@ pub fn free_name(original: &str, is_taken: impl Fn(&str) -> bool) -> String {
 
 /// Builds the test copy of a VM, without any NICs.
 pub fn bare_copy(state: &State, original: &Vm, id: VmId, test: &str) -> Vm {
-    let mut copy = Definition::of(state, original).for_purpose(Purpose::Test);
+    let mut copy = PortableVm::of(state, original).for_purpose(Purpose::Test);
     copy.spec.name = free_name(&original.spec.name, |name| state.find_vm(name).is_some());
     copy.spec.nics.clear();
     copy.tags.insert(TEST_TAG.into(), test.into());

@@ -5,8 +5,8 @@
 //! cleans up such records.
 
 mod cleanup;
+pub mod contents;
 mod copies;
-pub mod definition;
 #[cfg(test)]
 pub(super) mod fixtures;
 mod gate;
@@ -154,7 +154,7 @@ fn due(controller: &Controller, led_since_ms: u64) -> Vec<(Target, &'static str)
     }
     for (name, plan) in &state.dr.plans {
         let subject = Target::Plan(name.clone());
-        let is_time = definition::is_drill_due(plan, now);
+        let is_time = contents::is_drill_due(plan, now);
         if is_time && !Running::of(controller).uses(&state, &subject) {
             due.push((subject, "a drill"));
         }

@@ -14,7 +14,7 @@ use futures::future::join_all;
 use prost::Message;
 use tokio::sync::Semaphore;
 
-use super::definition::{self, Resolved};
+use super::contents::{self, Resolved};
 use super::gate::{self, Gate};
 use super::reports;
 use crate::base::controller::Controller;
@@ -36,7 +36,7 @@ pub const NOT_READY: &str = "the run stopped before this VM was ready";
 struct FrozenPlan {
     #[prost(bytes, tag = "1")]
     definition: Vec<u8>,
-    /// The ID of each VM, by the name that the plan's definition uses for it.
+    /// The ID of each VM, by the name that the plan uses for it.
     #[prost(btree_map = "string, string", tag = "2")]
     vms: BTreeMap<String, String>,
 }
@@ -167,16 +167,16 @@ pub async fn run(
     let stored = match task.recall::<FrozenPlan>(PLAN_STEP) {
         Some(frozen) => frozen,
         None => {
-            let frozen = FrozenPlan::of(definition::find(&controller.state(), &request.name)?);
+            let frozen = FrozenPlan::of(contents::find(&controller.state(), &request.name)?);
             task.once(PLAN_STEP, frozen).await?
         }
     };
     let (plan, resolved) = {
         let state = controller.state();
-        let mut plan = definition::current(&state, &stored.into_plan())?;
-        let resolved = definition::resolve(&state, &plan);
+        let mut plan = contents::current(&state, &stored.into_plan())?;
+        let resolved = contents::resolve(&state, &plan);
         if let Ok(resolved) = &resolved {
-            definition::address_by_id(&state, &mut plan, &resolved.members);
+            contents::address_by_id(&state, &mut plan, &resolved.members);
         }
         (plan, resolved)
     };

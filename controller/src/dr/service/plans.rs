@@ -17,7 +17,7 @@ use crate::base::error::Error;
 use crate::base::leadership::while_leading;
 use crate::base::rpc::Replies;
 use crate::dr;
-use crate::dr::plans::{self, Mode, definition};
+use crate::dr::plans::{self, Mode, contents};
 use crate::scope::Requester;
 use crate::scope::handler::serve_scoped;
 use crate::tasks::job::run_task;
@@ -98,13 +98,13 @@ async fn set_recovery_plan(
     plan: v1::RecoveryPlan,
 ) -> Result<v1::RecoveryPlan, Error> {
     require_catalog(controller)?;
-    let plan = definition::normalized(plan);
-    definition::check_schedule(&plan, controller.clock.now_ms())?;
-    definition::check(&controller.state(), &plan)?;
+    let plan = contents::normalized(plan);
+    contents::check_schedule(&plan, controller.clock.now_ms())?;
+    contents::check(&controller.state(), &plan)?;
     let change = DrChange::SetPlan { name: plan.name.clone(), definition: plan.encode_to_vec() };
     dr::change(controller, change).await?;
     let state = controller.state();
-    plan_view(&state, definition::find(&state, &plan.name)?)
+    plan_view(&state, contents::find(&state, &plan.name)?)
 }
 
 async fn list_recovery_plans(
@@ -116,7 +116,7 @@ async fn list_recovery_plans(
     let plans = if name.is_empty() {
         state.dr.plans.values().map(|it| plan_view(&state, it)).collect::<Result<_, _>>()?
     } else {
-        vec![plan_view(&state, definition::find(&state, &name)?)?]
+        vec![plan_view(&state, contents::find(&state, &name)?)?]
     };
     Ok(v1::ListRecoveryPlansReply { plans })
 }
@@ -126,7 +126,7 @@ async fn delete_recovery_plan(
     _: &Requester,
     v1::RecoveryPlanRequest { name }: v1::RecoveryPlanRequest,
 ) -> Result<v1::Done, Error> {
-    definition::find(&controller.state(), &name)?;
+    contents::find(&controller.state(), &name)?;
     let plan = Target::Plan(name.clone());
     let _reserved = Running::reserve(controller, Operation::DeletePlan, plan).await?;
     dr::change(controller, DrChange::DeletePlan { name }).await?;
@@ -164,7 +164,7 @@ async fn list_recovery_reports(
     let stored = state.dr.reports.iter().filter(|it| name.is_empty() || it.plan == name);
     let mut reports = Vec::from_iter(stored.map(plans::report_view));
     if reports.is_empty() && !name.is_empty() {
-        definition::find(&state, &name)?;
+        contents::find(&state, &name)?;
     }
     for report in reports.iter_mut().filter(|it| !state.dr.tests.contains_key(&it.test)) {
         report.test.clear();
@@ -173,8 +173,8 @@ async fn list_recovery_reports(
 }
 
 fn plan_view(state: &State, stored: &Plan) -> Result<v1::RecoveryPlan, Error> {
-    let next_drill_ms = definition::next_drill_ms(stored).unwrap_or(0);
-    Ok(v1::RecoveryPlan { next_drill_ms, ..definition::current(state, stored)? })
+    let next_drill_ms = contents::next_drill_ms(stored).unwrap_or(0);
+    Ok(v1::RecoveryPlan { next_drill_ms, ..contents::current(state, stored)? })
 }
 
 fn test_view(state: &State, name: &str, test: &Test) -> v1::RecoveryTest {

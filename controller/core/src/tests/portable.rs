@@ -9,8 +9,8 @@ use crate::command::Change;
 use crate::state::Index;
 use crate::storage::catalog::{CatalogChange, VolumeKind};
 use crate::tasks::task::TaskRequest;
-use crate::vm::definition::Definition;
 use crate::vm::hardware::drives::disk_on;
+use crate::vm::portable::PortableVm;
 use crate::vm::profile::{DiskCheckpoint, ProfileChange, Quarantine};
 use crate::{HardwareChange, Outcome, TaskKind, Vm, version};
 
@@ -97,22 +97,22 @@ fn a_quarantine_stays_with_a_disk_that_is_detached_or_shared() {
 fn a_restored_vm_gets_its_address_only_if_that_is_free() {
     let (mut model, vm, _) = with_vm(version::BY_ID);
     let address = |model: &Model, vm| model.state.vms[&vm].profile.attachments[0].address;
-    let restore = |model: &mut Model, mut definition: Definition, number| {
-        (definition.spec.name, definition.spec.disks) = (format!("r{number}"), Vec::new());
+    let restore = |model: &mut Model, mut portable: PortableVm, number| {
+        (portable.spec.name, portable.spec.disks) = (format!("r{number}"), Vec::new());
         let id = VmId::from_uuid(uuid::Uuid::from_u128(number));
-        let Vm { spec, rules, arbiter, profile, .. } = definition.into_vm(id).0;
+        let Vm { spec, rules, arbiter, profile, .. } = portable.into_vm(id).0;
         let (volumes, copied) = <_>::default();
         model.apply(Change::Provision { id, spec, rules, arbiter, profile, volumes, copied });
         id
     };
-    let definition = Definition::of(&model.state, &model.state.vms[&vm]);
-    let second = restore(&mut model, definition, 1);
+    let portable = PortableVm::of(&model.state, &model.state.vms[&vm]);
+    let second = restore(&mut model, portable, 1);
     assert_ne!(address(&model, second), address(&model, vm));
-    let (definition, old) =
-        (Definition::of(&model.state, &model.state.vms[&second]), address(&model, second));
+    let (portable, old) =
+        (PortableVm::of(&model.state, &model.state.vms[&second]), address(&model, second));
     delete(&mut model, vm);
     delete(&mut model, second);
-    let again = restore(&mut model, definition, 2);
+    let again = restore(&mut model, portable, 2);
     assert_eq!(address(&model, again), old);
 }
 
@@ -217,10 +217,10 @@ fn a_generation_lasts_until_the_vm_goes_back_in_time() {
 #[test]
 fn a_vm_that_is_restored_with_its_id_begins_a_generation() {
     let (mut model, id, _) = with_vm(version::GUESTS);
-    let definition = Definition::of(&model.state, &model.state.vms[&id]);
+    let portable = PortableVm::of(&model.state, &model.state.vms[&id]);
     delete(&mut model, id);
-    let Vm { spec, rules, arbiter, profile, .. } = definition.clone().into_vm(id).0;
+    let Vm { spec, rules, arbiter, profile, .. } = portable.clone().into_vm(id).0;
     let (volumes, copied) = <_>::default();
     model.apply(Change::Provision { id, spec, rules, arbiter, profile, volumes, copied });
-    assert!(model.state.vms[&id].profile.generation_seed > definition.generation_seed);
+    assert!(model.state.vms[&id].profile.generation_seed > portable.generation_seed);
 }

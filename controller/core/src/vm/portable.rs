@@ -1,7 +1,7 @@
-//! The portable definition of a VM: its operator's settings, without its runtime state (ADR 0053).
+//! The portable form of a VM: its operator's settings, without its runtime state (ADR 0053).
 //!
 //! ```text
-//!   Vm --of--> Definition --for_purpose--> Definition --into_vm--> Vm
+//!   Vm --of--> PortableVm --for_purpose--> PortableVm --into_vm--> Vm
 //!                 |    ^
 //!                 v    |
 //!       the record in a backup or a replica
@@ -28,7 +28,7 @@ use crate::placement::affinity::Groups;
 use crate::state::{State, Vm};
 
 #[derive(Clone, PartialEq, Debug)]
-pub struct Definition {
+pub struct PortableVm {
     pub spec: Spec,
     /// Changes that wait for the VM's next stop.
     pub changes: Vec<HardwareChange>,
@@ -45,7 +45,7 @@ pub struct Definition {
     pub forwards: Vec<Forward>,
     pub quarantine: Option<Quarantine>,
     pub pool: String,
-    /// Only a switchover keeps the generation ID. Every other use of a definition begins a new generation when it is
+    /// Only a switchover keeps the generation ID. Every other copy begins a new generation when it is
     /// committed.
     pub generation_seed: u64,
 }
@@ -70,7 +70,7 @@ pub struct Forward {
     pub to_port: u16,
 }
 
-impl Definition {
+impl PortableVm {
     pub fn of(state: &State, vm: &Vm) -> Self {
         #[rustfmt::skip]
         let Vm {
@@ -79,7 +79,7 @@ impl Definition {
             desired: _, paused: _, epoch: _, place: _, task: _, last_proof: _, pending: _, failures: _, retry_at: _,
             changed_at: _, restarts: _, halted: _, placed: _, to_place: _, wait: _, dirtying: _, quick_reboots: _,
             standby: _, unprotected: _,
-            // These fields describe the VM's memory and checkpoints, which are not part of a definition.
+            // These fields describe the VM's memory and checkpoints, which are not part of a portable form.
             shown: _, to_show: _, needs: _, checkpoints: _, untouched: _,
         } = vm;
         #[rustfmt::skip]
@@ -185,7 +185,7 @@ impl Definition {
         }
     }
 
-    /// Builds a new VM from the definition. Also returns the ports to forward once the VM exists.
+    /// Builds a new VM from the portable form. Also returns the ports to forward once the VM exists.
     pub fn into_vm(self, id: VmId) -> (Vm, Vec<Forward>) {
         #[rustfmt::skip]
         let Self {
