@@ -36,7 +36,7 @@ pub use self::wanted::{
     Cd, DiskId, DiskOptions, MachineRevision, Place, Power, Size, WantedDisk, WantedNic, WantedVm,
 };
 
-/// What the front ends do differently, beyond what they can say in a [`WantedVm`].
+/// The differences between the front ends that do not fit into a [`WantedVm`].
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
     /// Whether a disk is moved to change its storage, or to encrypt it. If not, its storage is ignored, and a plain disk

@@ -84,7 +84,7 @@ pub enum MachineRevision {
     AtLeast(u32),
 }
 
-/// What a CD drive holds. As in the API, an empty text means no CD.
+/// The contents of a CD drive. As in the API, an empty text means no CD.
 #[derive(Clone, Debug)]
 pub enum Cd {
     Path(String),
@@ -163,7 +163,7 @@ pub struct WantedNic {
     pub spoofing: Option<String>,
 }
 
-/// What a NIC is connected to.
+/// The network, bridge or TAP device of a NIC.
 #[derive(Clone, Debug)]
 pub enum Place {
     /// By its name, which the cluster resolves.
