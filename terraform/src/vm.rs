@@ -2,7 +2,7 @@
 
 use std::sync::LazyLock;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use bellwether_types::vm::settings::{self, Effect, Setting, Shape, table};
 use serde_json::{Value, json};
 
@@ -132,6 +132,24 @@ fn spread_settings(definition: &mut Value, known: &Value) {
     }
 }
 
+/// Checks the settings that Terraform knows only as texts and numbers. The cluster would refuse a bad one only after a
+/// replacement has destroyed the old VM.
+fn review_settings(prior: &Value, config: &Value, notes: &mut Notes) -> Result<()> {
+    for setting in other_settings() {
+        let (name, given) = (setting.name, &config[setting.name]);
+        if given.is_null() || !is_known(given) {
+            continue;
+        }
+        let value = setting.read(&setting_text(given)).with_context(|| format!("`{name}`"))?;
+        setting.check(&value).with_context(|| format!("`{name}`"))?;
+        if setting.effect == Effect::Creation && !prior.is_null() && prior[name] != *given {
+            let vm = text(&prior["name"]);
+            notes.push(format!("VM {vm}: `{name}` takes effect only when a VM is created"));
+        }
+    }
+    Ok(())
+}
+
 /// The request for the planned changes. The cluster leaves the attributes alone that it lacks.
 fn request(id: &Value, wanted: &Wanted<'_>) -> Value {
     let mut definition = wanted.changes.clone();
@@ -243,6 +261,7 @@ impl Kind for Vm {
 
     fn review(&self, api: &Api, prior: &Value, config: &Value, notes: &mut Notes) -> Result<()> {
         let name = text(if prior.is_null() { &config["name"] } else { &prior["name"] });
+        review_settings(prior, config, notes)?;
         let image = |it: &&Value| it["name"].is_string() && it["image"].is_string();
         for (old, new) in items(&prior["disks"])
             .iter()
@@ -339,6 +358,20 @@ mod tests {
             let value = setting.read(text(&sent["settings"][setting.name]));
             assert_eq!(value, setting.parse(setting.example), "{setting:?}");
             assert!(sent[setting.name].is_null(), "{setting:?}");
+        }
+    }
+
+    #[test]
+    fn a_plan_refuses_a_bad_setting_and_notes_one_without_effect() {
+        let (prior, mut notes) = (json!({ "name": "web" }), Notes::default());
+        for bad in [json!({ "smbios_uuid": "x" }), json!({ "arbiter": "leas" })] {
+            assert!(review_settings(&Value::Null, &bad, &mut notes).is_err(), "{bad}");
+        }
+        for setting in other_settings() {
+            let config = json!({ setting.name: setting.example });
+            let mut notes = Notes::default();
+            review_settings(&prior, &config, &mut notes).unwrap();
+            assert_eq!(notes.len(), usize::from(setting.effect == Effect::Creation), "{config}");
         }
     }
 
