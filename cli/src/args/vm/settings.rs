@@ -66,6 +66,10 @@ fn for_existing_vm(setting: &'static Setting) -> Arg {
     } else {
         option(setting, "")
     };
+    // Otherwise an empty shell variable would turn a switch on. `--secure-boot` was released with an optional value.
+    if setting.kind.shape == Shape::Switch && *setting != table::SECURE_BOOT {
+        arg = arg.num_args(1);
+    }
     if setting.effect == Effect::NextStop {
         arg = arg.help_heading(PENDING_HEADING);
     }
@@ -119,6 +123,13 @@ Clones, restores, replicas and test copies keep a setting, unless its row names 
 | key | option | meaning | default | example | takes effect | not kept by | a role on a pool | cluster version |
 |---|---|---|---|---|---|---|---|---|
 ";
+
+    #[test]
+    fn a_switch_of_an_existing_vm_needs_its_value() {
+        let parses = |flag| Cli::try_parse_from(["bell", "vm", "set", "web", flag]).is_ok();
+        assert!(!parses("--tpm") && !parses("--hyperv"));
+        assert!(parses("--tpm=on") && parses("--secure-boot"));
+    }
 
     fn row(setting: &Setting) -> String {
         let code = |text: &str| if text.is_empty() { String::new() } else { format!("`{text}`") };
