@@ -90,6 +90,11 @@ async fn only_the_same_vm_keeps_its_smbios_uuid() -> Result<()> {
     site.bell("vm clone web twin").await?;
     site.bell("backup restore web --latest --as copy").await?;
     ensure!(setting(&site, "twin").await?.is_none() && setting(&site, "copy").await?.is_none());
+    site.bell("vm set web --name old").await?;
+    site.bell("backup restore web --latest --no-nics").await?;
+    ensure!(setting(&site, "web").await?.is_none(), "two VMs have one UUID");
+    site.bell("vm delete web --delete-disks --yes").await?;
+    site.bell("vm set old --name web").await?;
     site.bell("vm delete web --delete-disks --yes").await?;
     site.bell("backup restore web --latest --no-nics").await?;
     ensure!(setting(&site, "web").await?.as_deref() == Some(FIRST));

@@ -18,7 +18,7 @@ use bellwether_core::access::pools::Amounts;
 use bellwether_core::tasks::work::Target;
 use bellwether_core::{Node, State, Vm};
 use bellwether_proto::v1;
-use bellwether_types::vm::settings::Purpose;
+use bellwether_types::vm::settings::{Purpose, Setting, table};
 use bellwether_types::vm::{Hardware, Spec, VmSpec};
 use prost::Message;
 
@@ -289,6 +289,13 @@ fn draft_restore(
         })?;
         vm.profile.restoring = None;
         notes.clear();
+    } else if backup.vm_exists && purpose == Purpose::Restore {
+        // The backup's VM has been renamed, so this is a second VM beside it.
+        for setting in Setting::named().filter(|it| !it.kept_by.contains(&Purpose::RestoreAs)) {
+            vm.spec.ext.settings.remove(setting);
+        }
+    } else if purpose == Purpose::Restore {
+        notes.extend(new_uuid_note(&vm, &backup));
     }
     let files = files(record, &vm.spec);
     let settings = Settings::new(&backup, record, quarantine, forwards);
@@ -304,6 +311,18 @@ fn draft_restore(
         settings,
         notes,
     })
+}
+
+/// A deleted VM comes back with a new ID, which is its SMBIOS UUID unless one is set. Windows runs only on a PC.
+fn new_uuid_note(vm: &Vm, backup: &v1::Backup) -> Option<String> {
+    if !vm.spec.options.hardware.is_pc() || vm.spec.ext.settings.get(&table::SMBIOS_UUID).is_some()
+    {
+        return None;
+    }
+    Some(format!(
+        "its guest sees a new SMBIOS UUID; if a licence needs the old one, run `bell vm set {} --smbios-uuid {}`",
+        vm.spec.name, backup.vm_id
+    ))
 }
 
 /// Puts a deleted VM back into its pool. A quota does not prevent a restore: the VM then stays outside, with a note.
