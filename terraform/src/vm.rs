@@ -121,8 +121,13 @@ fn spread_settings(definition: &mut Value, known: &Value) {
         let Some(text) = texts[setting.name].as_str() else { continue };
         let (value, old) = (setting.read(text), &known[setting.name]);
         let is_same = !old.is_null() && setting.read(&setting_text(old)) == value;
+        // The cluster reports a balloon target of the whole memory as none.
+        let is_all_memory = *setting == table::MEMORY_TARGET
+            && value == Ok(setting.default_value())
+            && !old.is_null()
+            && *old == definition["memory_mib"];
         definition[setting.name] = match value {
-            _ if is_same => old.clone(),
+            _ if is_same || is_all_memory => old.clone(),
             Ok(settings::Value::Number(number)) if setting.kind.shape == Shape::Number => {
                 number.into()
             }

@@ -186,7 +186,9 @@ fn given_settings(args: &CreateArgs, file: &SpecFile) -> Result<Values, Failure>
     if has_option {
         texts.remove(table::MEMORY.name);
     }
-    if let Some(size) = &file.rest.max_memory {
+    if let Some(size) = &file.rest.max_memory
+        && !size.word().is_empty()
+    {
         texts.insert(table::MAX_MEMORY.name.into(), size.word());
     }
     let mut values = settings::parse(&texts)?;

@@ -146,5 +146,7 @@ async fn the_smbios_uuid_needs_cluster_version_4() -> Result<()> {
     let definition = json!({ "name": "web", "settings": { "smbios_uuid": FIRST } });
     let reply = rest.post("/api/v1/definitions/apply", json!({ "definition": definition })).await?;
     ensure!(reply.text.contains("cluster version 4"), "{}", reply.text);
+    let reply = rest.post("/api/v1/definitions/plan", json!({ "vm": "web" })).await?;
+    ensure!(reply.status == 200 && !reply.text.contains("smbios_uuid"), "{}", reply.text);
     site.cluster.finish()
 }

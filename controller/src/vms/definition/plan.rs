@@ -4,7 +4,7 @@ use bellwether_core::access::auth::Permission;
 use bellwether_core::storage::catalog::check_name;
 use bellwether_planner::{CurrentVm, DiskPlan, NicPlan, Options, Power, Size, WantedVm, Wording};
 use bellwether_proto::v1;
-use bellwether_types::vm::settings::Values;
+use bellwether_types::vm::settings::{NAMED_VERSION, Values};
 
 use super::{defined_vm, translate};
 use crate::base::commit::require_tasks;
@@ -66,6 +66,10 @@ impl Plan {
         }
         let wanted = translate::wanted_vm(controller, &requester.scope, request, &current)?;
         let mut plan = Self::compare(&definition, &wanted, &current);
+        // A client may send the current definition back, and the cluster would still refuse this map.
+        if controller.state().version < NAMED_VERSION {
+            plan.current.settings.clear();
+        }
         if wanted.power == Some(Power::Absent) {
             for (path, name) in &plan.vm.managed_disks {
                 if request.delete_disks.contains(path) {

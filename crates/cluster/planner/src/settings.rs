@@ -1,7 +1,7 @@
 //! Compares a VM's plain settings, its profile and its rules.
 
 use bellwether_proto::v1;
-use bellwether_types::vm::settings::{Effect, Holder, Values};
+use bellwether_types::vm::settings::{Effect, Holder, Values, table};
 
 use crate::Planner;
 use crate::differences::Differences;
@@ -14,9 +14,15 @@ impl Planner<'_> {
     }
 
     pub(crate) fn compare_plain_settings(&mut self) {
-        let (is, wanted) = (&self.current.settings, &self.wanted.settings);
+        let is = &self.current.settings;
+        let mut wanted = self.wanted.settings.clone();
+        // The cluster stores a balloon target of the whole memory as none.
+        let memory = wanted.get(&table::MEMORY).or(is.get(&table::MEMORY));
+        if memory.is_some() && wanted.get(&table::MEMORY_TARGET) == memory {
+            wanted.insert(&table::MEMORY_TARGET, table::MEMORY_TARGET.default_value());
+        }
         let mut changes = Values::default();
-        for difference in is.differences(wanted) {
+        for difference in is.differences(&wanted) {
             self.plan.lines.settings.of(
                 difference.setting.name,
                 &difference.is,

@@ -258,3 +258,15 @@ fn a_nic_is_recognised_by_its_address_then_its_network_then_its_position() {
     let other = WantedNic { mac: Some("02:00:5e:10:00:01".into()), ..on("a") };
     assert_eq!(plan_nics(vec![other]).nics.add, [0]);
 }
+
+#[test]
+fn a_balloon_target_of_the_whole_memory_equals_none() {
+    let mut current = web();
+    current.settings.insert(&table::MEMORY, Value::Number(512));
+    current.settings = current.settings.with_defaults();
+    for (target_mib, changes) in [(512, 0), (256, 1)] {
+        let mut wanted = WantedVm::default();
+        wanted.settings.insert(&table::MEMORY_TARGET, Value::Number(target_mib));
+        assert_eq!(plan(&wanted, &current, DEFINITION).lines.all().len(), changes);
+    }
+}
