@@ -318,7 +318,7 @@ impl<'a> Attempts<'a> {
             // Wait for the election to finish.
             sleep(RETRY_INTERVAL).await;
             if !self.has_time() {
-                return Err(leaderless(what, (self.answering, all), &self.reasons));
+                return Err(leaderless(what, self.answering, all, &self.reasons));
             }
             (self.reasons, self.answering) = (Vec::new(), 0);
         }
@@ -407,7 +407,8 @@ fn list(reasons: &[(SocketAddr, String)]) -> Vec<String> {
 /// The failure when controllers reply but have no leader. Nothing was done.
 fn leaderless(
     what: &str,
-    (answering, all): (usize, usize),
+    answering: usize,
+    all: usize,
     reasons: &[(SocketAddr, String)],
 ) -> Failure {
     let message = format!(

@@ -105,7 +105,7 @@ fn measure(state: &State, loads: &mut Loads, now: u64, mut busy_percent: impl Fn
             let cpu_us = u64::from(vm.spec.vcpus) * busy_percent(vm) * 10_000;
             (vm.id, Usage { cpu_us, memory_kib: vm.spec.memory_mib << 10 })
         });
-        loads.record_report(node.id, node.vcpus.min(8), used, (now, 3 * MEASURE_MS));
+        loads.record_report(node.id, node.vcpus.min(8), used, now, 3 * MEASURE_MS);
     }
 }
 

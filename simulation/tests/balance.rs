@@ -188,7 +188,7 @@ impl Cluster {
             let vms = (0..VMS).filter(|vm| self.node_of(*vm) == Some(*node));
             let usage = |vm| Usage { cpu_us: workload(vm, minute) * 20_000, memory_kib: 1 << 20 };
             let used: Vec<_> = vms.map(|vm| (id(vm), usage(vm))).collect();
-            loads.record_report(*node, CPUS, used.iter().copied(), (self.now, INTERVAL_MS));
+            loads.record_report(*node, CPUS, used.iter().copied(), self.now, INTERVAL_MS);
             used.iter().map(|(_, it)| it.cpu_us).sum::<u64>() / 10_000 / u64::from(CPUS)
         });
         let (low, high) = each.fold((u64::MAX, 0), |(low, high), it| (low.min(it), high.max(it)));

@@ -49,7 +49,7 @@ impl Provider {
         &self,
         request: Request<R>,
         work: fn(&Self, R, &mut T, &mut Notes) -> Result<()>,
-    ) -> Result<(T, Vec<Diagnostic>), Status> {
+    ) -> Result<Done<T>, Status> {
         let this = self.clone();
         let done = tokio::task::spawn_blocking(move || {
             let (mut result, mut notes) = Default::default();
@@ -66,7 +66,7 @@ impl Provider {
                 summary,
                 detail: String::new(),
             });
-            (result, warnings.chain(error).collect())
+            Done { value: result, diagnostics: warnings.chain(error).collect() }
         });
         done.await.map_err(|error| Status::internal(error.to_string()))
     }
@@ -88,12 +88,18 @@ impl Provider {
     }
 }
 
-fn state((value, diagnostics): (Value, Vec<Diagnostic>)) -> Response<State> {
-    Response::new(State { value: encode(&value), diagnostics })
+/// The result of a call, with its warnings and its error.
+struct Done<T> {
+    value: T,
+    diagnostics: Vec<Diagnostic>,
 }
 
-fn checked(((), diagnostics): ((), Vec<Diagnostic>)) -> Response<Checked> {
-    Response::new(Checked { diagnostics })
+fn state(done: Done<Value>) -> Response<State> {
+    Response::new(State { value: encode(&done.value), diagnostics: done.diagnostics })
+}
+
+fn checked(done: Done<()>) -> Response<Checked> {
+    Response::new(Checked { diagnostics: done.diagnostics })
 }
 
 #[tonic::async_trait]
@@ -169,7 +175,7 @@ impl plugin::provider_server::Provider for Provider {
         let done = self.run(request, |this, it, result, notes| {
             this.change(it)?.plan(notes).map(|it| *result = it)
         });
-        let ((value, replace), diagnostics) = done.await?;
+        let Done { value: (value, replace), diagnostics } = done.await?;
         let is_announced = was_announced || value.is_null() || !replace.is_empty();
         let path =
             |name: &str| plugin::Path { steps: vec![plugin::Step { attribute: name.into() }] };
@@ -182,7 +188,7 @@ impl plugin::provider_server::Provider for Provider {
     }
 
     async fn apply_resource_change(&self, request: Request<Change>) -> Reply<Applied> {
-        let (value, diagnostics) = self
+        let Done { value, diagnostics } = self
             .run(request, |this, it, value, notes| this.change(it)?.apply(value, notes))
             .await?;
         Ok(Response::new(Applied { value: encode(&value), diagnostics }))
@@ -198,9 +204,8 @@ impl plugin::provider_server::Provider for Provider {
             *all = vec![Subject { kind: it.kind, value }];
             Ok(())
         });
-        done.await.map(|(resources, diagnostics)| {
-            Response::new(plugin::Imported { resources, diagnostics })
-        })
+        let Done { value: resources, diagnostics } = done.await?;
+        Ok(Response::new(plugin::Imported { resources, diagnostics }))
     }
 
     async fn stop_provider(&self, _: Request<Nothing>) -> Reply<Nothing> {

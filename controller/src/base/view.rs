@@ -32,7 +32,8 @@ pub fn member(member: &Member) -> v1::Member {
 pub fn node(
     state: &State,
     observed: &Observed,
-    (now, timing): (u64, &Timing),
+    timing: &Timing,
+    now: u64,
     node: &Node,
 ) -> v1::Node {
     let vms: Vec<String> = state.vms_of(node.id).map(|vm| vm.spec.name.clone()).collect();

@@ -6,7 +6,7 @@ use bellwether_core::command::Change;
 use bellwether_core::maintenance::rolling::check_quorum;
 use bellwether_core::placement::returns::PlacementChange;
 use bellwether_core::placement::topology::{Labels, TopologyChange};
-use bellwether_core::{Task, Timing, version};
+use bellwether_core::{Task, version};
 use bellwether_proto::v1;
 use bellwether_types::{NodeId, TaskId};
 
@@ -31,9 +31,12 @@ pub async fn list_nodes(
     _: v1::ListNodesRequest,
 ) -> Result<v1::ListNodesReply, Error> {
     let state = controller.state();
-    let times = node_times(controller);
+    let now = controller.clock.now_ms();
     let observed = controller.observed();
-    let nodes = state.nodes.values().map(|node| view::node(&state, &observed, times, node));
+    let nodes = state
+        .nodes
+        .values()
+        .map(|node| view::node(&state, &observed, &controller.timing, now, node));
     let nodes: Vec<_> = nodes.collect();
     drop(observed);
     let nodes = nodes.into_iter().map(|node| with_jail(controller, node));
@@ -122,17 +125,15 @@ pub fn node_reply(controller: &Controller, name: &str) -> Result<v1::NodeReply, 
     let state = controller.state();
     let tasks = state.active_tasks().filter(|task| task.source == Some(node.id));
     let tasks = tasks.map(|task| task.id.0).collect();
-    let node = view::node(&state, &controller.observed(), node_times(controller), &node);
+    let observed = controller.observed();
+    let node = view::node(&state, &observed, &controller.timing, controller.clock.now_ms(), &node);
+    drop(observed);
     Ok(v1::NodeReply { node: Some(with_jail(controller, node)), tasks, warnings: Vec::new() })
 }
 
 fn with_jail(controller: &Controller, node: v1::Node) -> v1::Node {
     let jail = controller.inventory.lock().jails.get(&NodeId(node.id)).cloned();
     v1::Node { jail: jail.unwrap_or_default(), ..node }
-}
-
-fn node_times(controller: &Controller) -> (u64, &Timing) {
-    (controller.clock.now_ms(), &controller.timing)
 }
 
 pub async fn confirm_node_down(

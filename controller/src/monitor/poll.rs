@@ -92,7 +92,7 @@ fn record(controller: &Controller, node: NodeId, mut host: v1::HostCounters) {
     let (cpus, valid_ms) = (host.cpus, MISSED_POLLS_MAX * interval_ms(&state));
     drop(state);
     let used = controller.part::<Usage>().history.lock().record(node, at_ms, host, readings);
-    controller.observed().loads.record_report(node, cpus, used, (at_ms, valid_ms));
+    controller.observed().loads.record_report(node, cpus, used, at_ms, valid_ms);
 }
 
 async fn prune(controller: &Controller) {

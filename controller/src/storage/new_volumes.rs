@@ -26,6 +26,21 @@ use crate::base::files::{self, Worker};
 use crate::base::inventory::Hold;
 use crate::tasks::{Step, Task};
 
+/// The contents of a new volume's file.
+#[derive(Clone, Copy)]
+pub enum Content<'a> {
+    Empty {
+        bytes: u64,
+    },
+    /// A copy of the file at this path.
+    CopyOf(&'a str),
+    /// A copy of the file at `source`, grown to `bytes`.
+    GrownCopy {
+        source: &'a str,
+        bytes: u64,
+    },
+}
+
 /// The volumes being created. The leader cleans up any that are still unfinished when the request is dropped or the
 /// task has ended.
 pub struct NewVolumes {
@@ -156,14 +171,17 @@ impl NewVolumes {
         (volume, keying): (Volume, Keying),
         vm: Option<&Spec>,
     ) -> Result<Target, Error> {
-        self.add_as((role, &volume.name.clone()), (volume, keying), vm).await
+        let stem = volume.name.clone();
+        self.add_as(role, &stem, volume, keying, vm).await
     }
 
     /// Records a volume like `add_with`, but derives its file name from `stem`.
     pub async fn add_as(
         &mut self,
-        (role, stem): (&str, &str),
-        (volume, keying): (Volume, Keying),
+        role: &str,
+        stem: &str,
+        volume: Volume,
+        keying: Keying,
         vm: Option<&Spec>,
     ) -> Result<Target, Error> {
         let controller = Arc::clone(&self.controller);
@@ -232,29 +250,45 @@ impl NewVolumes {
         }
     }
 
-    /// Creates the file as a copy of `source`, or empty. `bytes` is its size, or 0 for the source's.
+    /// Creates the file, and returns its path.
     pub async fn fill(
         &mut self,
         target: Target,
-        content: (&str, u64),
+        content: Content<'_>,
         step: &str,
     ) -> Result<String, Error> {
-        self.fill_for("", target, content, step).await
+        self.write(None, target, content, step).await
     }
 
     /// Like `fill`, where the source is a checkpoint of `disk`, or the file will replace it. Both use that disk's key.
     pub async fn fill_for(
         &mut self,
         disk: &str,
-        Target { file, worker }: Target,
-        (source, bytes): (&str, u64),
+        target: Target,
+        content: Content<'_>,
         step: &str,
     ) -> Result<String, Error> {
+        self.write(Some(disk), target, content, step).await
+    }
+
+    async fn write(
+        &mut self,
+        key_from: Option<&str>,
+        Target { file, worker }: Target,
+        content: Content<'_>,
+        step: &str,
+    ) -> Result<String, Error> {
+        // In the request, an empty source means an empty file, and 0 bytes mean the source's size.
+        let (source, bytes) = match content {
+            Content::Empty { bytes } => ("", bytes),
+            Content::CopyOf(source) => (source, 0),
+            Content::GrownCopy { source, bytes } => (source, bytes),
+        };
         let path = file.path.clone();
         let request = v1::CreateFileRequest {
             file: Some(file),
             source: source.into(),
-            key_from: disk.into(),
+            key_from: key_from.unwrap_or_default().into(),
             bytes,
             bytes_per_s: self.bytes_per_s,
             on_demand: self.on_demand.is_some(),

@@ -55,9 +55,9 @@ pub async fn change(
     task: Option<&Task>,
     vm: &Vm,
     verb: Verb,
-    files: (&str, &str),
+    disk: &str,
+    copy: &str,
 ) -> Result<u64, Error> {
-    let (disk, copy) = files;
     let step = match verb {
         Verb::Take => "taking the checkpoint",
         Verb::Verify => "verifying the checkpoint",
@@ -97,7 +97,7 @@ pub async fn make_full(
     let verb = if task.is_some() { Verb::MakeFull } else { Verb::MakeFullOrInvalid };
     for (disk, copy) in disks {
         if is_replaced(&disk) {
-            change(controller, task, vm, verb, (&disk, &copy)).await?;
+            change(controller, task, vm, verb, &disk, &copy).await?;
         }
     }
     Ok(())

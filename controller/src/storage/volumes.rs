@@ -15,7 +15,7 @@ use bellwether_types::text::excerpt;
 use bellwether_types::vm::Spec;
 use prost::Message;
 
-use super::new_volumes::{self, Keying, NewVolumes};
+use super::new_volumes::{self, Content, Keying, NewVolumes};
 use crate::base::agents;
 use crate::base::agents::{outcome_unknown, within};
 use crate::base::commit::{commit, refusal, require_catalog};
@@ -149,7 +149,7 @@ async fn write_new_disk(
     }
     let mut new = NewVolumes::of_task(task);
     let created = async {
-        let path = write_disk(controller, &requester.scope, &mut new, (0, &disk), None).await?;
+        let path = write_disk(controller, &requester.scope, &mut new, 0, &disk, None).await?;
         new.finish_one(as_finished(controller, &requester.scope, &new, &path)?).await
     };
     let created = created.await;
@@ -205,7 +205,8 @@ pub async fn write_disk(
     controller: &Controller,
     scope: &Scope,
     new: &mut NewVolumes,
-    (place, disk): (usize, &v1::NewDisk),
+    place: usize,
+    disk: &v1::NewDisk,
     vm: Option<&Spec>,
 ) -> Result<String, Error> {
     let image = check_new_disk(controller, scope, disk)?;
@@ -220,7 +221,14 @@ pub async fn write_disk(
     let role = format!("disk {place} from {source}");
     let volume = Volume { bytes, pool: disk.pool.clone(), ..volume };
     let target = new.add_with(&role, (volume, Keying::new_if(disk.encrypt)), vm).await?;
-    new.fill(target, (&source, disk.bytes), &step).await
+    let content = if source.is_empty() {
+        Content::Empty { bytes: disk.bytes }
+    } else if disk.bytes == 0 {
+        Content::CopyOf(&source)
+    } else {
+        Content::GrownCopy { source: &source, bytes: disk.bytes }
+    };
+    new.fill(target, content, &step).await
 }
 
 pub async fn rename_disk(

@@ -255,7 +255,7 @@ impl Import<'_> {
 
     async fn read(&self, job: v1::ImportJob) -> Result<v1::Appliance, Error> {
         let described =
-            movers::run(self.task, (&[&self.request.storage], None), Job::Import(job)).await?;
+            movers::run(self.task, &[&self.request.storage], None, Job::Import(job)).await?;
         described.ok_or_else(|| Error::internal("the data mover has described no appliance"))
     }
 }

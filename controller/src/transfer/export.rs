@@ -89,7 +89,7 @@ async fn write_ova(
         let storages = Vec::from_iter(storages.iter().map(String::as_str));
         let write = || async {
             if stored_bytes(&target).await? == 0 {
-                movers::run(task, (&storages, Some(&vm.spec)), mover::Job::Export(job.clone()))
+                movers::run(task, &storages, Some(&vm.spec), mover::Job::Export(job.clone()))
                     .await?;
             }
             stored_bytes(&target).await

@@ -220,7 +220,7 @@ impl Import<'_> {
         let job = v1::ImportJob { disks: [(0, target.file.clone())].into(), ..job };
         let convert = || async {
             if stored_bytes(&target).await? == 0 {
-                movers::run(self.task, (&[storage], None), mover::Job::Import(job.clone())).await?;
+                movers::run(self.task, &[storage], None, mover::Job::Import(job.clone())).await?;
             }
             Ok(())
         };
@@ -258,7 +258,7 @@ impl Import<'_> {
             has_checksum: !self.request.checksum.is_empty(),
             ..Default::default()
         };
-        movers::run(self.task, (&[&self.request.storage], None), mover::Job::Fetch(job))
+        movers::run(self.task, &[&self.request.storage], None, mover::Job::Fetch(job))
             .await
             .map(drop)
     }

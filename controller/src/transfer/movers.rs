@@ -39,7 +39,8 @@ pub(super) fn require_conversions(controller: &Controller) -> Result<(), Error> 
 /// owners. Returns the VM that an OVA describes (the appliance), if the job reports one.
 pub async fn run(
     task: &Task,
-    (storages, vm): (&[&str], Option<&Spec>),
+    storages: &[&str],
+    vm: Option<&Spec>,
     job: Job,
 ) -> Result<Option<v1::Appliance>, Error> {
     let is_suitable =

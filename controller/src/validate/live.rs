@@ -131,9 +131,8 @@ impl Test<'_> {
                 bytes: DISK_BYTES,
                 ..Default::default()
             };
-            let path =
-                write_disk(&self.task.controller, &self.own.scope, &mut new, (0, &disk), None)
-                    .await?;
+            let path = write_disk(&self.task.controller, &self.own.scope, &mut new, 0, &disk, None)
+                .await?;
             let disks = vec![v1::Disk { path, format: "raw".into(), ..Default::default() }];
             let (name, cmdline) = (name.into(), CMDLINE.into());
             let spec = v1::VmSpec {

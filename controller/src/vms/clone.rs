@@ -30,7 +30,7 @@ use crate::base::pace::Changes;
 use crate::base::rpc::BoxStream;
 use crate::scope::lookup::find_vm;
 use crate::scope::{Requester, Scope};
-use crate::storage::new_volumes::{self, Keying, NewVolumes};
+use crate::storage::new_volumes::{self, Content, Keying, NewVolumes};
 use crate::storage::volumes::at_rest;
 use crate::tasks::Running;
 use crate::tasks::job::run_task;
@@ -51,6 +51,12 @@ enum Source {
     Disks(CopiedAt),
     /// The directory of a checkpoint.
     Checkpoint(PathBuf),
+}
+
+/// The VM that is cloned.
+struct Original<'a> {
+    vm: &'a Vm,
+    contents: Source,
 }
 
 pub async fn clone_vm(
@@ -87,7 +93,7 @@ async fn make_clone(
     let source = find_vm(controller, scope, &request.vm)?;
     request.vm = source.id.to_string();
     source.check_not_restoring("clone").map_err(refusal)?;
-    let (clone, notes) = draft_clone(controller, &source, (task.new_vm_id(0), &request.name))?;
+    let (clone, notes) = draft_clone(controller, &source, task.new_vm_id(0), &request.name)?;
     let network = request.network.clone().unwrap_or_default();
     cloud_init::identity(&controller.state(), &clone, &network)?;
     check_clone_allowed(controller, scope, &source, &clone, &request)?;
@@ -125,15 +131,9 @@ async fn make_clone(
             Source::Checkpoint(checkpoint_for_clone(controller, scope, &source, &name, task).await?)
         }
     };
-    let cloned = copy_vm(
-        controller,
-        scope,
-        (&source, from),
-        clone,
-        &request,
-        (task, created(&done, request.start)),
-    )
-    .await;
+    let original = Original { vm: &source, contents: from };
+    let result = created(&done, request.start);
+    let cloned = copy_vm(task, scope, original, clone, &request, result).await;
     if !is_off
         && let Ok(Outcome::Task(deletion)) =
             commit(controller, delete_checkpoint(&source, &name)).await
@@ -168,7 +168,8 @@ fn check_clone_allowed(
 fn draft_clone(
     controller: &Controller,
     source: &Vm,
-    (id, name): (VmId, &str),
+    id: VmId,
+    name: &str,
 ) -> Result<(Vm, Vec<String>), Error> {
     if source.spec.nics.iter().any(|nic| !nic.options.tap.is_empty()) {
         return Err(Error::refused(format!(
@@ -242,13 +243,15 @@ async fn checkpoint_for_clone(
 }
 
 async fn copy_vm(
-    controller: &Controller,
+    task: &Arc<Task>,
     scope: &Scope,
-    (source, from): (&Vm, Source),
+    original: Original<'_>,
     mut clone: Vm,
     request: &v1::CloneRequest,
-    (task, result): (&Arc<Task>, Step),
+    result: Step,
 ) -> Result<(), Error> {
+    let controller = &task.controller;
+    let Original { vm: source, contents: from } = original;
     let mut new = NewVolumes::of_task(task);
     let copied = if let Source::Disks(copied) = from { Some(copied) } else { None };
     let cloned = async {
@@ -279,7 +282,8 @@ async fn copy_vm(
                     .get(&target.file.path)
                     .map_or(name, |it| it.name.clone());
                 let step = format!("copying to {} {name}", kind.as_str());
-                new.fill_for(&disk.path.to_string_lossy(), target, (&file, 0), &step).await?
+                new.fill_for(&disk.path.to_string_lossy(), target, Content::CopyOf(&file), &step)
+                    .await?
             } else if known.is_some_and(|volume| volume.kind == VolumeKind::Seed) {
                 let network = request.network.clone().unwrap_or_default();
                 let network =

@@ -30,7 +30,7 @@ use crate::base::files::{CALL_TIMEOUT, Worker, staged_path};
 use crate::base::rpc::BoxStream;
 use crate::scope::Requester;
 use crate::scope::lookup::find_vm;
-use crate::storage::new_volumes::{self, Keying, NewVolumes, copying, follow_copy};
+use crate::storage::new_volumes::{self, Content, Keying, NewVolumes, copying, follow_copy};
 use crate::storage::volumes::worker_for;
 use crate::storage::{safeguards, thin};
 use crate::tasks::job::run_task;
@@ -129,8 +129,7 @@ async fn copy_disks(
             let name = bellwether_types::thin::name(format!("s{}", task.suffix()), index, key);
             let file = directory("".as_ref(), vm.id).join(name).display().to_string();
             let copy = new.add_at(&path, volume, Some(&vm.spec), |_| Ok(file)).await?.file.path;
-            let bytes =
-                thin::change(controller, Some(task), vm, Verb::Take, (&path, &copy)).await?;
+            let bytes = thin::change(controller, Some(task), vm, Verb::Take, &path, &copy).await?;
             new.finished.insert(copy.clone(), bytes);
             copy
         } else {
@@ -140,7 +139,7 @@ async fn copy_disks(
             } else {
                 new.add_with(&path, (volume, Keying::Same(key)), Some(&vm.spec)).await?
             };
-            new.fill(target, (&path, 0), &copying(controller, &path)).await?
+            new.fill(target, Content::CopyOf(&path), &copying(controller, &path)).await?
         };
         copies.insert(path, copy);
     }
@@ -180,7 +179,7 @@ async fn revert(
             source,
         });
     }
-    let reverted = replace_disks(task, (&vm, name), &staged).await;
+    let reverted = replace_disks(task, &vm, name, &staged).await;
     // Remove the copies only while still the leader, because the next leader may be using them.
     if reverted.is_err() && confirm(controller).await.is_ok() {
         for Staged { mut worker, file, .. } in staged {
@@ -225,11 +224,7 @@ fn stage_step(source: &str) -> String {
     format!("stage {source}")
 }
 
-async fn replace_disks(
-    task: &Task,
-    (vm, name): (&Vm, String),
-    staged: &[Staged],
-) -> Result<(), Error> {
+async fn replace_disks(task: &Task, vm: &Vm, name: String, staged: &[Staged]) -> Result<(), Error> {
     let change = |change| Change::Profile { vm: vm.id, change };
     if task.recall::<()>(REVERTING_STEP).is_none() {
         for it in staged {
@@ -278,7 +273,7 @@ impl Staged {
     }
 
     async fn change(&self, task: &Task, vm: &Vm, verb: Verb) -> Result<(), Error> {
-        thin::change(&task.controller, Some(task), vm, verb, (&self.disk, &self.source))
+        thin::change(&task.controller, Some(task), vm, verb, &self.disk, &self.source)
             .await
             .map(drop)
     }

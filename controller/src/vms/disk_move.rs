@@ -27,7 +27,7 @@ use crate::base::rpc::BoxStream;
 use crate::scope::Requester;
 use crate::scope::lookup::find_vm;
 use crate::storage::move_records;
-use crate::storage::new_volumes::{self, Keying, NewVolumes, Target};
+use crate::storage::new_volumes::{self, Content, Keying, NewVolumes, Target};
 use crate::storage::storages::checked_storage;
 use crate::tasks::job::run_task;
 use crate::tasks::{Begin, Job, Step, Task, job};
@@ -166,7 +166,8 @@ async fn add_target(
     controller: &Controller,
     new: &mut NewVolumes,
     plan @ Plan { vm, request, .. }: &Plan,
-    (source, role): (&str, &str),
+    source: &str,
+    role: &str,
 ) -> Result<Target, Error> {
     let managed = controller.state().volume_at(Path::new(source)).cloned();
     let disk = vm.spec.disks.iter().find(|disk| disk.path == Path::new(source));
@@ -179,7 +180,7 @@ async fn add_target(
     // An encrypted disk keeps its key, which its checkpoints need.
     let keying =
         KeyId::of(source).map_or(Keying::new_if(request.encrypt), |key| Keying::Same(Some(key)));
-    new.add_as((role, &stem), (volume, keying), Some(&vm.spec)).await
+    new.add_as(role, &stem, volume, keying, Some(&vm.spec)).await
 }
 
 async fn begin_move(
@@ -192,8 +193,9 @@ async fn begin_move(
     let mut disks = Vec::new();
     for from in plan.sources.iter().cloned() {
         let target =
-            add_target(controller, new, plan, (&from, &format!("the mirror of {from}"))).await?;
-        let to = new.fill_for(&from, target, ("", PLACEHOLDER_BYTES), "").await?;
+            add_target(controller, new, plan, &from, &format!("the mirror of {from}")).await?;
+        let to =
+            new.fill_for(&from, target, Content::Empty { bytes: PLACEHOLDER_BYTES }, "").await?;
         disks.push(Relocation { from, to });
     }
     for disk in &disks {
@@ -234,11 +236,11 @@ async fn move_stopped(
     new.bytes_per_s = bytes_per_s;
     for from in &plan.sources {
         let target =
-            add_target(controller, new, plan, (from, &format!("{from} at epoch {}", epoch.0)))
+            add_target(controller, new, plan, from, &format!("{from} at epoch {}", epoch.0))
                 .await?;
         crate::storage::thin::make_full(controller, Some(task), &plan.vm, |it| it == from).await?;
         let step = new_volumes::copying(controller, from);
-        let to = new.fill(target, (from, 0), &step).await?;
+        let to = new.fill(target, Content::CopyOf(from), &step).await?;
         let bytes = new.finished.get(&to).copied().unwrap_or_default();
         let disk = Relocation { from: from.clone(), to };
         done.move_notes.extend(move_records::begin(controller, vm, &disk).await?);

@@ -13,7 +13,7 @@ use crate::base::commit::require_catalog;
 use crate::base::controller::Controller;
 use crate::base::error::Error;
 use crate::scope::Scope;
-use crate::storage::new_volumes::{self, Keying, NewVolumes};
+use crate::storage::new_volumes::{self, Content, Keying, NewVolumes};
 use crate::storage::volumes::find_volume;
 
 /// Adds an NVRAM disk with a placeholder for its path if the VM lacks one, and returns its position.
@@ -63,7 +63,7 @@ pub async fn write_nvram(
     let volume = new_volumes::for_vm(volume, vm, NVRAM_BYTES);
     let keying = Keying::new_if(vm.has_encrypted_disk());
     let target = new.add_with("the NVRAM", (volume, keying), Some(&vm.spec)).await?;
-    let path = new.fill(target, ("", NVRAM_BYTES), "").await?;
+    let path = new.fill(target, Content::Empty { bytes: NVRAM_BYTES }, "").await?;
     Ok(path.into())
 }
 

@@ -197,7 +197,7 @@ async fn provision(
                 disk.name = free_disk_name(controller, &vm.spec.name);
             }
             let path =
-                write_disk(controller, scope, &mut new, (place, &disk), Some(&vm.spec)).await?;
+                write_disk(controller, scope, &mut new, place, &disk, Some(&vm.spec)).await?;
             vm.spec.disks[place].path = path.into();
         }
         let files = new.on_demand.take().unwrap_or_default();

@@ -45,7 +45,7 @@ impl Lead {
         let own = task.unless_cancelled(self.await_turn(running, task, message == COLD)).await?;
         let switch =
             Switch::new(own.attempt + 1, message == COLD, &task.by, own.vms.keys().copied());
-        steps::switch_over(self, task, (&own, &Arc::new(switch)), pending()).await.map(drop)
+        steps::switch_over(self, task, &own, &Arc::new(switch), pending()).await.map(drop)
     }
 
     async fn await_turn(

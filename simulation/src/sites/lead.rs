@@ -104,7 +104,7 @@ impl Lead {
         let mut has_doubted = false;
         self.every_second(async move |lead, own| {
             let call = async { Ok((lead.call(Call::Sync(lead.reports(0))).await?.reports, ())) };
-            let is_reachable = steps::exchange(&*lead, (term, own.peer), call).await.is_ok();
+            let is_reachable = steps::exchange(&*lead, term, own.peer, call).await.is_ok();
             steps::doubt_if_cut_off(&*lead, own.peer, is_reachable, &mut has_doubted).await;
         });
         self.every_second(async move |lead, own| {

@@ -26,7 +26,7 @@ pub struct Witness {
 impl Witness {
     pub async fn answer(&self, caller: ClusterId, claim: Claim, now_ms: u64) -> Result<Answer> {
         self.now_ms.set(now_ms);
-        answer_claim(self, (&self.timers, self.elections.get() + 1), caller, claim).await
+        answer_claim(self, &self.timers, self.elections.get() + 1, caller, claim).await
     }
 }
 

@@ -120,7 +120,7 @@ impl Oracle {
 /// Checks new work against the product's table of conflicting operations. Also checks for the conflicts themselves, in
 /// case the table misses one.
 fn check_exclusions(id: TaskId, new: &Work, state: &State) -> Result<(), String> {
-    if let Some(obstacle) = state.obstacle((new, Rule::Refused), []) {
+    if let Some(obstacle) = state.obstacle(new, Rule::Refused, []) {
         return Err(format!("task {id} began although {}", obstacle.text));
     }
     let uses = |work: &Work| kind_of(work.operation).map(|(uses, _)| uses);

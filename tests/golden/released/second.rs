@@ -186,7 +186,7 @@ fn the_tracking_files_name_the_blocks_that_changed_since_the_last_backup() {
 
     let backup = sites.repository().list().unwrap().backups.pop().unwrap();
     let (token, original) = (&backup.file("disk-0").unwrap().token, Path::new("/srv").join(&path));
-    let changed = changes_at_rest(&sites.path("east/storage"), (db, 0), (&original, &disk), token);
+    let changed = changes_at_rest(&sites.path("east/storage"), db, 0, &original, &disk, token);
     let (then, now) = (sites.read("db-root.backed-up.raw"), sites.read(&path));
     let block = bellwether_tracking::BLOCK_BYTES as usize;
     assert!(then[..block] != now[..block] && then[block..] == now[block..]);

@@ -16,7 +16,7 @@ use crate::output::{ToJson, backup as view, escape};
 pub async fn run(session: &Session<'_>, command: BackupRepoCommand) -> Result<(), Failure> {
     match command {
         BackupRepoCommand::Add { name, access, lock, id, yes } => {
-            add(session, (name, id.unwrap_or_default()), &access, (lock, yes)).await
+            add(session, name, id, &access, lock, yes).await
         }
         BackupRepoCommand::Set { name, key_file, credentials_file } => {
             set(session, name, key_file.as_deref(), credentials_file.as_deref()).await
@@ -46,9 +46,11 @@ pub async fn all(cluster: &Cluster) -> Result<Vec<v1::Repository>, Failure> {
 
 async fn add(
     session: &Session<'_>,
-    (name, required_id): (String, String),
+    name: String,
+    required_id: Option<String>,
     args: &RepoAccessArgs,
-    (lock, yes): (Option<u64>, bool),
+    lock: Option<u64>,
+    yes: bool,
 ) -> Result<(), Failure> {
     if args.path.as_ref().is_some_and(|path| path.is_relative()) {
         return Err(Failure::usage("--path: give the absolute path that the nodes use"));
@@ -73,7 +75,7 @@ async fn add(
         name,
         location: Some(location),
         secrets: Some(secrets),
-        required_id,
+        required_id: required_id.unwrap_or_default(),
     };
     let call = async |mut client: Backups| client.add_repository(request.clone()).await;
     let added = session.cluster()?.change(&what, &Subject::Backup, call).await?;

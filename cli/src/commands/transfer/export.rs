@@ -74,7 +74,7 @@ pub async fn export(session: &Session<'_>, args: ExportArgs) -> Result<(), Failu
     let downloaded = tokio::select! {
         biased;
         exit = interrupt.wait() => Err(work::cancelled(&what, exit)),
-        downloaded = download(session, &cluster, (&what, request), partial, &to) => downloaded,
+        downloaded = download(session, &cluster, &what, request, partial, &to) => downloaded,
     };
     let again = download_command(&name);
     let bytes = downloaded.map_err(|failure| match failure.exit {
@@ -104,7 +104,8 @@ pub fn download_command(export: &str) -> String {
 async fn download(
     session: &Session<'_>,
     cluster: &Cluster,
-    (what, mut request): (&str, v1::DownloadExportRequest),
+    what: &str,
+    mut request: v1::DownloadExportRequest,
     partial: NamedTempFile,
     to: &Path,
 ) -> Result<u64, Failure> {

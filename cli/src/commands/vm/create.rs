@@ -41,7 +41,7 @@ pub async fn create(session: &Session<'_>, args: &CreateArgs) -> Result<(), Fail
     }
     let settings = draft.cloud_init.clone().unwrap_or_default();
     let done = provision(session, &cluster, draft, (args.start, session.global.detach)).await?;
-    conclude(session, &cluster, (&name, &done), args.start, &settings).await
+    conclude(session, &cluster, &name, &done, args.start, &settings).await
 }
 
 /// Warns if the new VM is quarantined. A VM inherits a quarantine from its disks, or from the VM that it was cloned
@@ -111,7 +111,7 @@ pub async fn clone(session: &Session<'_>, args: VmCloneArgs) -> Result<(), Failu
     };
     let done = copy.await.map_err(|failure| name_lists(failure, "vm"))?;
     done.notes.iter().for_each(|note| session.output.warning(note));
-    conclude(session, &cluster, (&args.name, &done), args.start, &network).await
+    conclude(session, &cluster, &args.name, &done, args.start, &network).await
 }
 
 /// Adds a remedy to a "not found" failure. The missing name may be that of the storage, or that of the image or VM to
@@ -128,7 +128,8 @@ fn name_lists(failure: Failure, source: &str) -> Failure {
 async fn conclude(
     session: &Session<'_>,
     cluster: &Cluster,
-    (name, done): (&str, &v1::WorkProgress),
+    name: &str,
+    done: &v1::WorkProgress,
     start: bool,
     settings: &v1::CloudInit,
 ) -> Result<(), Failure> {

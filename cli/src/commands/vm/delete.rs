@@ -59,7 +59,7 @@ pub async fn delete(
     for vm in &vms {
         let name = single.unwrap_or(name_of(vm));
         let failure =
-            delete_vm(&cluster, (name, vm), delete_disks.then_some(&doomed), &mut gone).await.err();
+            delete_vm(&cluster, name, vm, delete_disks.then_some(&doomed), &mut gone).await.err();
         let (name, is_deleted) = (name.to_owned(), failure.is_none());
         deletions.push(Deletion { name, is_deleted, failure, ..Deletion::default() });
     }
@@ -154,7 +154,8 @@ fn resume_instead(vm: &str) -> String {
 /// the paths of deleted disks, across all VMs of the command.
 async fn delete_vm(
     cluster: &Cluster,
-    (name, vm): (&str, &v1::Vm),
+    name: &str,
+    vm: &v1::Vm,
     doomed: Option<&[v1::Volume]>,
     gone: &mut Vec<String>,
 ) -> Result<(), Failure> {

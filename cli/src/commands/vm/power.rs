@@ -98,7 +98,8 @@ impl Verb {
     async fn send_after(
         &self,
         cluster: &Cluster,
-        (name, vm): (&str, &v1::Vm),
+        name: &str,
+        vm: &v1::Vm,
         earlier: Option<&v1::Task>,
     ) -> Result<v1::VmReply, Failure> {
         let Some(reboot) = earlier.filter(|task| task.operation == "reboot") else {
@@ -196,7 +197,7 @@ pub async fn reboot(
         let has_stopped = get(cluster, &found.id).await.is_ok_and(|now| now.state == "stopped");
         return Err(if stop || has_stopped { failure } else { failure.remedy(force) });
     }
-    finish(session, cluster, verbs[1].send_after(cluster, (vm, &found), ended.first()).await?).await
+    finish(session, cluster, verbs[1].send_after(cluster, vm, &found, ended.first()).await?).await
 }
 
 /// The progress of one VM in a batch.
@@ -242,7 +243,7 @@ async fn send_all(cluster: &Cluster, verb: &Verb, members: &mut [Member]) {
         member.task_ids.clear();
         // Send nothing once the cluster is unreachable, or each further VM would wait for the same timeout.
         let reply = if is_reachable {
-            verb.send_after(cluster, (name_of(&member.vm), &member.vm), earlier.as_ref()).await
+            verb.send_after(cluster, name_of(&member.vm), &member.vm, earlier.as_ref()).await
         } else {
             Err(Failure::new(Exit::Unreachable, "not attempted: the cluster is unavailable"))
         };

@@ -131,7 +131,7 @@ impl Transition<'_> {
     /// Applies the seal and, in the same commit, makes the migration's destination (`attempt`) the runner while it is
     /// still loading the file. A destination whose node is lost is not made the runner, because it would not resume the
     /// guest.
-    pub(crate) fn sealed_for(&mut self, (attempt, term): (Attempt, u64), seal: StepEvent) -> Next {
+    pub(crate) fn sealed_for(&mut self, attempt: Attempt, term: u64, seal: StepEvent) -> Next {
         let lives = self.state.nodes.get(&attempt.node).is_some_and(Node::is_online);
         let next = self.sealed(Some(attempt), seal);
         if !matches!(next, Next::Step(Step::Load(_))) || !lives {
@@ -149,7 +149,9 @@ impl Transition<'_> {
     /// runner.
     pub(crate) fn resumed(
         &mut self,
-        (attempt, from, file): (Attempt, Runner, StateFileRef),
+        attempt: Attempt,
+        from: Runner,
+        file: StateFileRef,
         event: StepEvent,
     ) -> Next {
         match event {

@@ -40,7 +40,7 @@ impl Transition<'_> {
             }
             (Step::Seal(Some(attempt)), StepEvent::SealedFor { file, term, measures }) => {
                 let seal = StepEvent::Sealed { file, measures };
-                self.sealed_for((attempt, term), seal)
+                self.sealed_for(attempt, term, seal)
             }
             // In Raft logs written before the step `PreCopy` existed, the result of the seal directly follows
             // `Prepared`. So accept that result in either step.
@@ -50,7 +50,7 @@ impl Transition<'_> {
             (Step::BringBack(attempt), event) => self.disks_reverted(attempt, event),
             (Step::Load(attempt), event) => self.loaded(attempt, event),
             (Step::Resume { attempt, from, file, .. }, event) => {
-                self.resumed((attempt, from, file), event)
+                self.resumed(attempt, from, file, event)
             }
             // The destination of a migration over the network has failed to start, so only the source may still have
             // the guest's memory. But the source was told to release the VM. Revoke the source's runner, so that a

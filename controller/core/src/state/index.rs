@@ -236,7 +236,7 @@ impl Index {
         }
         if let Some(runner) = vm.place.runner() {
             self.runs.remove(&(runner.node, vm.id));
-            self.end_runner((runner.node, runner.boot_id));
+            self.end_runner(runner.node, runner.boot_id);
         }
         self.unsettled.remove(&vm.id);
         self.away.remove(&vm.id);
@@ -261,7 +261,8 @@ impl Index {
         }
     }
 
-    fn end_runner(&mut self, of: (NodeId, BootId)) {
+    fn end_runner(&mut self, node: NodeId, boot_id: BootId) {
+        let of = (node, boot_id);
         if let Some(count) = self.runners.get_mut(&of) {
             *count -= 1;
             if *count == 0 {

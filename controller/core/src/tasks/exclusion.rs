@@ -98,7 +98,8 @@ impl State {
     /// the two. `local` lists the tasks that are only in the leader's memory.
     pub fn obstacle<'a>(
         &'a self,
-        (work, wanted): (&Work, Rule),
+        work: &Work,
+        wanted: Rule,
         local: impl IntoIterator<Item = &'a ClusterTask>,
     ) -> Option<Obstacle> {
         let applies = |running| rule(work.operation, running) == Some(wanted);

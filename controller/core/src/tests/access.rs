@@ -91,7 +91,7 @@ fn the_last_node_to_regain_storage_keeps_its_vms() {
 }
 
 /// Reports that `from` has read the heartbeat of another node's current boot.
-fn tell(model: &mut Model, from: NodeId, (node, count, leased_running): (NodeId, u64, u32)) {
+fn tell(model: &mut Model, from: NodeId, node: NodeId, count: u64, leased_running: u32) {
     let beat = Beat { node, boot_id: model.hosts[&node].boot, count, leased_running };
     model.observed.witness.record_report(from, silent(0), vec![beat], model.now);
 }
@@ -107,12 +107,12 @@ fn other_nodes_watch_a_silent_nodes_heartbeat_and_one_event_reports_it() {
     // Neither the first heartbeat count that is read nor a single increase shows that the node is alive: one write may
     // still have been in flight when the node fell silent.
     for count in [7, 7, 8] {
-        tell(&mut model, NodeId(2), (node, count, 0));
+        tell(&mut model, NodeId(2), node, count, 0);
         model.settle(1);
     }
     assert_eq!(events(&model, "it is alive"), 0);
     for count in [9, 10, 11] {
-        tell(&mut model, NodeId(3), (node, count, 0));
+        tell(&mut model, NodeId(3), node, count, 0);
         model.settle(1);
     }
     assert_eq!(events(&model, "n1 is unreachable, but its storage heartbeat is active"), 1);
@@ -125,7 +125,7 @@ fn no_watchdog_proof_while_the_storage_heartbeat_shows_running_guests() {
     let (mut model, vm, node) = running(Arbiter::Lease, &Ok(BOUND));
     model.hosts.get_mut(&node).unwrap().connected = false;
     for count in 1..200 {
-        tell(&mut model, NodeId(2), (node, count, 1));
+        tell(&mut model, NodeId(2), node, count, 1);
         model.settle(1);
     }
     assert!(matches!(model.place(vm), Place::Revoked(_)));
@@ -134,7 +134,7 @@ fn no_watchdog_proof_while_the_storage_heartbeat_shows_running_guests() {
     assert!(pending.contains("its storage heartbeat is active"), "{pending}");
     // The wait for the watchdog is over, and only the running VM in the storage heartbeat has prevented a `watchdog`
     // fence proof. Once the heartbeat shows no running VMs, the proof is accepted.
-    tell(&mut model, NodeId(2), (node, 200, 0));
+    tell(&mut model, NodeId(2), node, 200, 0);
     let task = model.state.active_tasks().next().unwrap();
     let next = next_action(&model.state, &model.observed, task, model.now);
     assert!(matches!(next, Action::Advance(crate::StepEvent::Proven(_))), "{next:?}");
@@ -169,9 +169,9 @@ fn a_node_that_failed_the_storage_probe_gets_no_vm_until_it_passes() {
 fn a_heartbeat_from_an_earlier_outage_is_forgotten() {
     let (mut model, _, node) = started(3);
     let boot_id = model.hosts[&node].boot;
-    (7..10).for_each(|count| tell(&mut model, NodeId(2), (node, count, 0)));
+    (7..10).for_each(|count| tell(&mut model, NodeId(2), node, count, 0));
     assert!(model.observed.witness.beat_of(node, boot_id, model.now).is_some());
     say(&mut model, &[(node.0, 0)]);
-    tell(&mut model, NodeId(2), (node, 500, 0));
+    tell(&mut model, NodeId(2), node, 500, 0);
     assert_eq!(model.observed.witness.beat_of(node, boot_id, model.now), None);
 }

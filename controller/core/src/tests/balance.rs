@@ -40,7 +40,7 @@ impl Cluster {
                 let here = self.vms.iter().filter(|(vm, _)| state.vms[vm].runs_on() == Some(*node));
                 let used =
                     here.map(|(vm, cpu)| (*vm, Usage { cpu_us: cpu * 10_000, memory_kib: 1 }));
-                loads.record_report(*node, 1, used, (at, 15_000));
+                loads.record_report(*node, 1, used, at, 15_000);
             }
         }
         loads

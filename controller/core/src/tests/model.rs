@@ -488,7 +488,7 @@ impl Model {
             Action::Plug { runner, ask } => self.plug(vm, &runner, ask),
             Action::Checkpoint(runner) => self.keep(vm, &runner),
             Action::Revert { attempt, checkpoint, file } => {
-                self.revert_disks(vm, attempt, (checkpoint, &file))
+                self.revert_disks(vm, attempt, checkpoint, &file)
             }
             Action::Protect(_) => Ok(StepEvent::Protected),
             Action::Wait { .. } | Action::Advance(_) => Err(Miss::Refused),
@@ -643,7 +643,8 @@ impl Model {
         &mut self,
         vm: VmId,
         attempt: Attempt,
-        (checkpoint, file): (TaskId, &StateFileRef),
+        checkpoint: TaskId,
+        file: &StateFileRef,
     ) -> Result<StepEvent, Miss> {
         if !self.lock(vm, attempt) {
             return Err(Miss::Refused);

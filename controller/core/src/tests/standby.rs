@@ -146,7 +146,7 @@ fn the_copy_to_a_standby_delays_no_backup_and_hides_no_pause() {
     turn_on(&mut model, vm);
     model.plan();
     assert!(model.state.is_making_standby(&model.state.vms[&vm]));
-    assert_eq!(model.state.obstacle((&work(Operation::Backup, vm), Rule::Waits), []), None);
+    assert_eq!(model.state.obstacle(&work(Operation::Backup, vm), Rule::Waits, []), None);
     let why = "disk-error: no space";
     model.apply(Change::GuestHeld { vm, node: NodeId(1), why: Some(why.into()) });
     assert_eq!(model.state.vms[&vm].held_for(), Some(why));

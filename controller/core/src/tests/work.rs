@@ -34,7 +34,7 @@ fn begin(model: &mut Model, work: Work) -> TaskId {
     task
 }
 
-fn step(model: &mut Model, task: TaskId, (name, is_final): (&str, bool), change: Change) -> bool {
+fn step(model: &mut Model, task: TaskId, name: &str, is_final: bool, change: Change) -> bool {
     let step = WorkStep { name: name.into(), is_final, ..WorkStep::default() };
     let outcome = model.apply(Change::WorkStep { task, step, change: Some(Box::new(change)) });
     !matches!(outcome, Outcome::Rejected(_))
@@ -49,7 +49,7 @@ fn a_task_whose_result_is_committed_cannot_fail() {
     let (mut model, vm) = cluster();
     for is_final in [false, true] {
         let task = begin(&mut model, work(Operation::Clone, vm));
-        assert!(step(&mut model, task, (RESULT, is_final), Change::SetPaused { vm, paused: true }));
+        assert!(step(&mut model, task, RESULT, is_final, Change::SetPaused { vm, paused: true }));
         model.apply(end_work(task, Err("the outcome is unknown".into())));
         assert_eq!(model.state.cluster_tasks[&task].outcome == Some(Ok(())), is_final);
     }
@@ -65,7 +65,7 @@ fn only_a_site_failover_can_be_cancelled_after_its_final_step() {
         let (mut model, vm) = cluster();
         model.state.version = version;
         let task = begin(&mut model, work(operation, vm));
-        assert!(step(&mut model, task, ("take", true), Change::SetPaused { vm, paused: true }));
+        assert!(step(&mut model, task, "take", true, Change::SetPaused { vm, paused: true }));
         assert_eq!(cancel(&mut model, task), expected, "{operation:?} at version {version}");
     }
 }
@@ -78,13 +78,14 @@ fn a_step_and_its_command_take_effect_together_and_once() {
     assert!(!step(
         &mut model,
         task,
-        ("pause", false),
+        "pause",
+        false,
         pause(VmId::from_uuid(Default::default()), true)
     ));
-    assert!(step(&mut model, task, ("pause", false), pause(vm, true)));
-    assert!(!step(&mut model, task, ("pause", false), pause(vm, false)));
+    assert!(step(&mut model, task, "pause", false, pause(vm, true)));
+    assert!(!step(&mut model, task, "pause", false, pause(vm, false)));
     model.apply(end_work(task, Ok(())));
-    assert!(!step(&mut model, task, ("late", false), pause(vm, false)));
+    assert!(!step(&mut model, task, "late", false, pause(vm, false)));
     assert!(model.state.vms[&vm].paused);
     let ended = model.state.cluster_tasks[&task].work.as_ref().unwrap();
     assert!(ended.request.is_none() && ended.steps.is_empty());
@@ -96,9 +97,9 @@ fn the_first_of_a_cancellation_and_a_final_step_wins() {
     let [first, second] =
         [Operation::Clone, Operation::Backup].map(|it| begin(&mut model, work(it, vm)));
     let pause = || Change::SetPaused { vm, paused: true };
-    assert!(cancel(&mut model, first) && !step(&mut model, first, ("commit", true), pause()));
+    assert!(cancel(&mut model, first) && !step(&mut model, first, "commit", true, pause()));
     assert!(!model.state.vms[&vm].paused);
-    assert!(step(&mut model, second, ("commit", true), pause()) && !cancel(&mut model, second));
+    assert!(step(&mut model, second, "commit", true, pause()) && !cancel(&mut model, second));
 }
 
 #[test]
@@ -120,7 +121,7 @@ fn a_task_conflict_names_the_blocking_task_and_never_blocks_a_failover() {
     let (mut model, vm) = cluster();
     let revert = begin(&mut model, work(Operation::Revert, vm));
     let obstacle =
-        |model: &Model, operation, vm, rule| model.state.obstacle((&work(operation, vm), rule), []);
+        |model: &Model, operation, vm, rule| model.state.obstacle(&work(operation, vm), rule, []);
     let refusal = obstacle(&model, Operation::Clone, vm, Rule::Refused).unwrap();
     assert!(
         refusal.text.ends_with(&format!("is busy with task {revert} (the work)")),
@@ -163,7 +164,7 @@ fn conflicting_work_is_refused_even_if_the_leader_proposes_it() {
 fn a_switchover_blocks_clones_and_refusals_name_it_rather_than_its_save_task() {
     let (mut model, vm) = cluster();
     let switchover = begin(&mut model, work(Operation::Switchover, vm));
-    let refusal = model.state.obstacle((&work(Operation::Clone, vm), Rule::Refused), []);
+    let refusal = model.state.obstacle(&work(Operation::Clone, vm), Rule::Refused, []);
     assert_eq!(refusal.map(|it| it.task), Some(switchover));
     let by = String::from(crate::Actor::Switchover("ann".into()));
     model.apply(Change::BeginTask(TaskRequest { vm, kind: TaskKind::Save, node: None, by }));
@@ -183,7 +184,7 @@ fn checkpoint_names_conflict_only_within_a_vm_and_a_running_plan_is_locked() {
         |operation| Work { targets: [Target::Plan("p".into())].into(), ..work(operation, vm) };
     let first = begin(&mut model, checkpoint("first", vm, "a"));
     let run = begin(&mut model, plan(Operation::RecoveryPlan));
-    let in_the_way = |work| model.state.obstacle((&work, Rule::Refused), []).map(|it| it.task);
+    let in_the_way = |work| model.state.obstacle(&work, Rule::Refused, []).map(|it| it.task);
     assert_eq!(in_the_way(checkpoint("second", vm, "a")), Some(first));
     assert_eq!(in_the_way(checkpoint("second", vm, "b")), None);
     assert_eq!(in_the_way(checkpoint("second", VmId::from_uuid(Default::default()), "a")), None);

@@ -97,7 +97,7 @@ impl State {
 
     fn check_no_obstacle(&self, operation: Operation, id: VmId) -> Result<(), Rejection> {
         let work = Work { operation, targets: [Target::Vm(id)].into(), ..Work::default() };
-        match self.obstacle((&work, Rule::Refused), std::iter::empty()) {
+        match self.obstacle(&work, Rule::Refused, std::iter::empty()) {
             Some(obstacle) => Err(Rejection::conflict(with_remedy(&obstacle.text, obstacle.task))),
             None => Ok(()),
         }

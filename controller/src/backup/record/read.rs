@@ -42,7 +42,8 @@ pub enum Nics {
 pub fn revive(
     state: &State,
     record: &v1::BackedUpVm,
-    (id, name): (VmId, &str),
+    id: VmId,
+    name: &str,
     nics: Nics,
     purpose: Purpose,
 ) -> Result<(Vm, Vec<Forward>, Vec<String>), Error> {

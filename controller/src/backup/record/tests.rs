@@ -73,7 +73,7 @@ fn only_writable_disks_are_read_through_the_vmm() {
 fn under_its_old_name_a_vm_keeps_its_rules_and_addresses() {
     let (state, old) = (cluster(1, "br0"), web());
     let (new, _, notes) =
-        revive(&state, &of(&state, &old), (id(8), "web"), Nics::OldAddresses, Purpose::Restore)
+        revive(&state, &of(&state, &old), id(8), "web", Nics::OldAddresses, Purpose::Restore)
             .unwrap();
     assert_eq!(new.spec.nics[0].mac, Some(Mac::of(old.id, 0)));
     assert_eq!(new.spec.map(|it| VmSpec { nics: old.spec.nics.clone(), ..it }), old.spec);
@@ -85,16 +85,16 @@ fn under_its_old_name_a_vm_keeps_its_rules_and_addresses() {
 fn a_restore_in_another_cluster_drops_owner_nodes_and_remaps_bridges() {
     let (record, mut other) = (of(&cluster(1, "br0"), &web()), cluster(2, "br9"));
     let (new, _, notes) =
-        revive(&other, &record, (id(8), "copy"), Nics::NewAddresses, Purpose::RestoreAs).unwrap();
+        revive(&other, &record, id(8), "copy", Nics::NewAddresses, Purpose::RestoreAs).unwrap();
     assert!(new.spec.possible_owners.is_empty() && new.rules.preferred_owners.is_empty());
     assert_eq!((&new.spec.nics, notes.len()), (&vec![NicSpec::on("br9")], 1));
     assert_eq!(new.profile.firewall(Mac::of(id(8), 0)).len(), 1);
     other.catalog.networks.clear();
     let refused =
-        revive(&other, &record, (id(8), "web"), Nics::OldAddresses, Purpose::Restore).unwrap_err();
+        revive(&other, &record, id(8), "web", Nics::OldAddresses, Purpose::Restore).unwrap_err();
     assert!(refused.message().contains("--no-nics"), "{refused}");
     let (bare, ..) =
-        revive(&other, &record, (id(8), "web"), Nics::Omitted, Purpose::Restore).unwrap();
+        revive(&other, &record, id(8), "web", Nics::Omitted, Purpose::Restore).unwrap();
     assert!(bare.spec.nics.is_empty() && bare.profile.firewalls.is_empty());
 }
 
@@ -282,13 +282,13 @@ fn clone_and_restore_keep_the_documented_settings() {
     );
     add(&mut state, Vm { id: id(9), ..db });
     let (copy, forwards, _) =
-        revive(&state, &record, (id(8), "web"), Nics::NewAddresses, Purpose::RestoreAs).unwrap();
+        revive(&state, &record, id(8), "web", Nics::NewAddresses, Purpose::RestoreAs).unwrap();
     assert_eq!(
         (portable(&copy), forwards),
         (PortableVm { pool: String::new(), ..new_guest }, Vec::new())
     );
     let (again, forwards, notes) =
-        revive(&state, &record, (id(8), "web"), Nics::OldAddresses, Purpose::Restore).unwrap();
+        revive(&state, &record, id(8), "web", Nics::OldAddresses, Purpose::Restore).unwrap();
     assert_eq!(
         (portable(&again), forwards),
         (PortableVm { pool: String::new(), ..stopped }, all.forwards)
@@ -307,7 +307,7 @@ fn uefi_and_boot_order_are_preserved_for_a_vm_without_a_kernel() {
     let (hardware, record) = (hardware.clone(), record_of_web(&state));
     let clone = portable(&state.vms[&id(7)]).for_purpose(Purpose::Clone).into_vm(id(8)).0;
     let restored =
-        revive(&state, &record, (id(8), "copy"), Nics::NewAddresses, Purpose::RestoreAs).unwrap().0;
+        revive(&state, &record, id(8), "copy", Nics::NewAddresses, Purpose::RestoreAs).unwrap().0;
     for copy in [clone, restored, arrive(&site(2), &record).0] {
         assert_eq!(copy.spec.options.hardware, hardware);
         assert!(copy.spec.ext.secure_boot && copy.spec.ext.keeps_firmware);
@@ -447,7 +447,7 @@ fn a_named_setting_reaches_the_copies_that_keep_it_or_the_record_is_refused() {
         let mut copies =
             vec![(Purpose::Clone, clone), (Purpose::Replica, arrive(&away, &record).0)];
         for purpose in [Purpose::Restore, Purpose::RestoreAs, Purpose::Test] {
-            let revived = revive(&home, &record, (id(8), "copy"), Nics::Omitted, purpose);
+            let revived = revive(&home, &record, id(8), "copy", Nics::Omitted, purpose);
             copies.push((purpose, revived.unwrap().0));
         }
         for (purpose, copy) in copies {

@@ -46,7 +46,7 @@ pub(super) async fn complete_restore(
 ) -> Result<(), Error> {
     let Restore { request, vm, is_replacing, settings, notes, .. } = restore;
     let is_copy = !*is_replacing && !request.name.is_empty();
-    notes.extend(settings.renew_seed(controller, (vm, is_copy), new).await?);
+    notes.extend(settings.renew_seed(controller, vm, is_copy, new).await?);
     notes.extend(settings.quarantine(controller, vm, &task.by).await?);
     commit_restore(controller, scope, restore, record, new).await?;
     let Restore { request, backup, vm, is_replacing, settings, notes, .. } = restore;
@@ -86,7 +86,8 @@ pub(super) async fn settle_after_last_leader(
             let (_, forwards, _) = record::revive(
                 &controller.state(),
                 &record,
-                (vm.id, &vm.spec.name),
+                vm.id,
+                &vm.spec.name,
                 nics(request, false),
                 super::purpose(request),
             )?;

@@ -272,7 +272,8 @@ fn draft_restore(
     let revived = record::revive(
         &state,
         record,
-        (task.new_vm_id(0), name),
+        task.new_vm_id(0),
+        name,
         nics(&request, existing.is_some()),
         purpose,
     );

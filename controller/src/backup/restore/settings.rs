@@ -53,7 +53,8 @@ impl Settings {
     pub async fn renew_seed(
         &self,
         controller: &Controller,
-        (vm, is_copy): (&Vm, bool),
+        vm: &Vm,
+        is_copy: bool,
         new: &mut NewVolumes,
     ) -> Result<Option<String>, Error> {
         let first_mac = all_nics(vm).first().map(|(mac, _)| mac.to_string());

@@ -221,7 +221,7 @@ impl Trial<'_> {
         let mut new = NewVolumes::of_task(task);
         let created = async {
             task.unless_cancelled(write_files(controller, &mut restore, &mut new, task)).await?;
-            restore.settings.renew_seed(controller, (&restore.vm, true), &mut new).await?;
+            restore.settings.renew_seed(controller, &restore.vm, true, &mut new).await?;
             restore.settings.quarantine(controller, &mut restore.vm, &task.by).await?;
             commit_provision(controller, restore.vm, &new, None, Step::new(RESTORED_STEP, &()))
                 .await

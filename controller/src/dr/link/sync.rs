@@ -122,7 +122,7 @@ async fn exchange(controller: &Arc<Controller>, term: u64, site: ClusterId) -> R
         Ok((reports(&reply), (reply, round_trip_us)))
     };
     let (reply, round_trip_us) =
-        steps::exchange(&Leading::of(controller), (term, site), call).await?;
+        steps::exchange(&Leading::of(controller), term, site, call).await?;
     let check = reply.replications.iter().find_map(|view| view.failover.as_ref());
     note_cluster_version(controller, site, check.map(|it| it.cluster_version));
     follow_addresses(controller, site, &reply).await;

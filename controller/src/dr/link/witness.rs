@@ -29,7 +29,7 @@ pub async fn answer_claims(
     let (log, timers) = (Leading::of(controller), controller.part::<Timers>());
     let mut answers = Vec::new();
     for claim in request.claims {
-        answers.push(steps::answer_claim(&log, (timers, term), site, read(site, claim)?));
+        answers.push(steps::answer_claim(&log, timers, term, site, read(site, claim)?));
     }
     let wire = |Answer { generation, lease_ms }| v1::WitnessAnswer { generation, lease_ms };
     let answers = join_all(answers).await.into_iter().map(|it| it.map(wire));

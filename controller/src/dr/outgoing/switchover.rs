@@ -62,8 +62,7 @@ pub async fn switchover(
     let switch = Arc::new(Switch::new(attempt, cold, by, replication.vms.keys().copied()));
     let watcher = watch(controller, &replication, &switch, progress);
     let leading = Leading::of(controller);
-    let generation =
-        steps::switch_over(&leading, &**task, (&replication, &switch), watcher).await?;
+    let generation = steps::switch_over(&leading, &**task, &replication, &switch, watcher).await?;
     failpoint::hold("dr.switchover.learned").await;
     await_running(controller, &replication, generation, progress).await?;
     let (stopped_ms, ended_ms) = (switch.read(|it| it.stopped_ms), controller.clock.now_ms());

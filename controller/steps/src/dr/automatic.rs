@@ -297,7 +297,8 @@ async fn wait_and_fail_over<S: Site>(
 /// owner has been silent.
 pub async fn answer_claim<L: Log>(
     log: &L,
-    (timers, term): (&Timers, u64),
+    timers: &Timers,
+    term: u64,
     caller: ClusterId,
     claim: Claim,
 ) -> Result<Answer, L::Error> {

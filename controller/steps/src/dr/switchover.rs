@@ -97,7 +97,8 @@ pub fn overtaken<L: Log>(name: &str) -> L::Error {
 pub async fn switch_over<S: Site, L: Log<Error = S::Error>>(
     site: &S,
     task: &Run<L>,
-    (own, switch): (&Replication, &Arc<Switch<S::Memory>>),
+    own: &Replication,
+    switch: &Arc<Switch<S::Memory>>,
     watcher: impl Future<Output = S::Error>,
 ) -> Result<u64, S::Error> {
     // Register the switchover in memory before the commit. Otherwise the replication stream would find it only in the

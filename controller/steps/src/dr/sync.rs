@@ -32,7 +32,8 @@ pub fn shared(state: &State, peer: ClusterId) -> impl Iterator<Item = &Replicati
 /// site's reports when it is first polled, and returns the other site's reports and any extra data.
 pub async fn exchange<S: Site, T>(
     site: &S,
-    (term, peer): (u64, ClusterId),
+    term: u64,
+    peer: ClusterId,
     call: impl Future<Output = Result<(Reports, T), S::Error>>,
 ) -> Result<T, S::Error> {
     let doubted: BTreeSet<_> = shared(&site.state(), peer)

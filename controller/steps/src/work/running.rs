@@ -102,7 +102,7 @@ impl<L: Log, T: Deref<Target = Run<L>>> Running<T> {
     pub fn obstacle(&self, log: &L, work: &Work, rule: Rule) -> Option<Obstacle> {
         let mut local = self.outlines();
         local.extend(self.reserved.lock().iter().filter_map(|it| it.upgrade().as_deref().cloned()));
-        log.state().obstacle((work, rule), &local)
+        log.state().obstacle(work, rule, &local)
     }
 
     /// The other work that this work must wait for now, if any, according to the table of conflicting operations.
@@ -184,7 +184,7 @@ impl<L: Log, T: Deref<Target = Run<L>>> Running<T> {
         let work = Work { operation, targets: [target].into(), ..Work::default() };
         let _turn = self.admission.lock();
         let local = self.outlines();
-        if let Some(obstacle) = log.state().obstacle((&work, Rule::Refused), &local) {
+        if let Some(obstacle) = log.state().obstacle(&work, Rule::Refused, &local) {
             return Err(refused::<L>(&obstacle));
         }
         let outline =

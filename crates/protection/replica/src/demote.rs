@@ -158,9 +158,13 @@ impl Store {
         file: &v1::ReplicaFile,
         token: Option<&String>,
     ) -> Option<Vec<u8>> {
-        let (path, of) = (path_of(file), (vm.vm_id.parse().ok()?, file.slot? as usize));
-        let disk = (Path::new(path), &self.disks.get(path)?.file);
-        let changed = changes_at_rest(&self.directory.storage, of, disk, token?).ok()?;
+        let path = path_of(file);
+        let vm_id = vm.vm_id.parse().ok()?;
+        let slot = file.slot? as usize;
+        let disk = &self.disks.get(path)?.file;
+        let changed =
+            changes_at_rest(&self.directory.storage, vm_id, slot, Path::new(path), disk, token?)
+                .ok()?;
         pack_blocks(&changed, file.bytes).ok()
     }
 }

@@ -29,8 +29,10 @@ pub struct DiskAtRest<'a> {
 /// This creates no new point, so a backup that is made from the result records the same token again.
 pub fn changes_at_rest(
     storage: &Path,
-    (vm, slot): (VmId, usize),
-    (path, file): (&Path, &File),
+    vm: VmId,
+    slot: usize,
+    path: &Path,
+    file: &File,
     token: &str,
 ) -> Result<Bitmap, Doubt> {
     let metadata = file.metadata().map_err(|_| Doubt::Unreadable)?;

@@ -277,11 +277,17 @@ fn a_stopped_disk_reports_its_changes_even_after_growing() {
     let token = rig.cut("a", None).token;
     rig.write(9..10, 1);
     rig.tracker.settle(&rig.file);
-    let (storage, disk) = (rig.storage.path(), (rig.path.as_path(), &rig.file));
+    let storage = rig.storage.path();
     grow_at_rest(storage, &rig.path, &rig.file, || rig.file.set_len(24 * MIB + BLOCK_BYTES))
         .unwrap();
-    assert_eq!(blocks(&changes_at_rest(storage, (vm(), 0), disk, &token).unwrap()), [9, 384]);
-    assert_eq!(changes_at_rest(storage, (vm(), 0), disk, "other"), Err(Doubt::UnknownPoint));
+    assert_eq!(
+        blocks(&changes_at_rest(storage, vm(), 0, &rig.path, &rig.file, &token).unwrap()),
+        [9, 384]
+    );
+    assert_eq!(
+        changes_at_rest(storage, vm(), 0, &rig.path, &rig.file, "other"),
+        Err(Doubt::UnknownPoint)
+    );
 }
 
 #[test]

@@ -33,12 +33,14 @@ impl AtRest {
         let epoch = last_epoch(storage, vm, slot);
         let version = version.map(|it| describe(it, epoch, &source.path)).unwrap_or_default();
 
-        let (disk, token) = ((source.path.as_path(), &source.file), &file.previous.token);
+        let token = &file.previous.token;
         let changed = match slot {
             Some(_) if token.is_empty() => Err(Doubt::NotTracked.to_string()),
-            Some(slot) => changes_at_rest(storage, (vm, slot as usize), disk, token)
-                .map(|changed| changed.in_blocks_of(CHUNK))
-                .map_err(|doubt| doubt.to_string()),
+            Some(slot) => {
+                changes_at_rest(storage, vm, slot as usize, &source.path, &source.file, token)
+                    .map(|changed| changed.in_blocks_of(CHUNK))
+                    .map_err(|doubt| doubt.to_string())
+            }
             None => Err("only writable disks are tracked".into()),
         };
         // Record the previous backup's changed-block tracking token for this backup too. The next backup then reads

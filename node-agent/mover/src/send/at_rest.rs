@@ -48,10 +48,10 @@ impl Sender<'_> {
         let before = self.seen.get(&of.name).filter(|it| it.state == state && !request.compare);
         let (mut file, mut candidates) = (describe(of, bytes), all_blocks(bytes));
         if let Some(slot) = of.slot {
-            let disk = (source.path.as_path(), &source.file);
+            let Source { path, file: disk, .. } = &source;
             let tracked = base_of(request, of).and_then(|base| {
                 let changed =
-                    changes_at_rest(&self.storage, (vm, slot as usize), disk, &base.token);
+                    changes_at_rest(&self.storage, vm, slot as usize, path, disk, &base.token);
                 Some((base, changed.ok()?))
             });
             // Give this recovery point the same changed-block tracking token as `base`, the replica's current version.

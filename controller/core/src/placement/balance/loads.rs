@@ -38,7 +38,8 @@ impl Loads {
         node: NodeId,
         cpus: u32,
         vms: impl IntoIterator<Item = (VmId, Usage)>,
-        (now, valid_ms): (u64, u64),
+        now: u64,
+        valid_ms: u64,
     ) {
         self.hosts.insert(node, (cpus, now.saturating_add(valid_ms)));
         for (vm, usage) in vms {

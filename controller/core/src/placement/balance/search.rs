@@ -82,7 +82,8 @@ impl<'a> Host<'a> {
         state: &'a State,
         node: &'a Node,
         loads: &Loads,
-        (mode, now): (Mode, u64),
+        mode: Mode,
+        now: u64,
     ) -> Result<Self, &'static str> {
         if !node.is_online() {
             return Err("it is not online");
@@ -123,7 +124,7 @@ impl<'a> Search<'a> {
     pub fn new(state: &'a State, loads: &Loads, mode: Mode, now: u64) -> Self {
         let (mut hosts, mut left_out) = (Vec::new(), Vec::new());
         for node in state.nodes.values() {
-            match Host::of(state, node, loads, (mode, now)) {
+            match Host::of(state, node, loads, mode, now) {
                 Ok(host) => hosts.push(host),
                 Err(why) => left_out.push(NodeBalance { node: node.id, load: Err(why) }),
             }

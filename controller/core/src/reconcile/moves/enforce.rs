@@ -21,7 +21,11 @@ use crate::tasks::task::TaskKind;
 const RELOCATIONS_MAX: usize = 3;
 
 /// A VM, where it is to go, and the rule that it violates.
-type Correction<'a> = (&'a Vm, Target, Violation);
+struct Correction<'a> {
+    vm: &'a Vm,
+    to: Target,
+    violation: Violation,
+}
 
 pub(super) fn is_needed(state: &State) -> bool {
     let index = &state.index.rules;
@@ -142,7 +146,8 @@ impl<'a> Round<'a> {
         self.may_begin(vm) && !self.is_suspended(vm)
     }
 
-    fn correct(&mut self, (vm, to, violation): Correction<'a>) -> Change {
+    fn correct(&mut self, correction: Correction<'a>) -> Change {
+        let Correction { vm, to, violation } = correction;
         self.begin(vm, to, format!("it violates {violation}"))
     }
 
@@ -150,7 +155,7 @@ impl<'a> Round<'a> {
         if !self.may_correct(vm) {
             return None;
         }
-        Some((vm, self.anywhere(vm).ok()?, violation))
+        Some(Correction { vm, to: self.anywhere(vm).ok()?, violation })
     }
 
     /// Picks one member of an anti-affinity group to migrate away: the one with the most hard violations, then with the
@@ -192,6 +197,9 @@ impl<'a> Round<'a> {
             let vm = members.iter().find(|vm| vm.runs_on() != Some(node))?;
             self.planner.accepts(vm, node).then_some((*vm, node))
         })?;
-        (!self.is_busy(node)).then(|| (vm, Target::named(node), hard(Rule::Affinity, group)))
+        if self.is_busy(node) {
+            return None;
+        }
+        Some(Correction { vm, to: Target::named(node), violation: hard(Rule::Affinity, group) })
     }
 }

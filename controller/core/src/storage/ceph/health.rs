@@ -6,7 +6,7 @@ use bellwether_types::NodeId;
 
 use super::plan::{self, Order};
 use super::snapshot::{Data, Osd, Pool, Reports, Snapshot};
-use super::{CephCondition, CephHost, Health, ManagedCeph, ManagedChange};
+use super::{CephCondition, CephHost, Health, ManagedChange};
 use crate::state::State;
 
 /// Ceph's statistics lag behind its maps. They count once the maps have been unchanged for this long.
@@ -79,6 +79,14 @@ pub struct Watch {
     pending: BTreeMap<String, u64>,
 }
 
+/// The observations of Ceph in one round.
+struct Evidence<'a> {
+    hosts: &'a [CephHost],
+    reports: &'a Reports,
+    /// `None` if the monitors did not answer.
+    seen: Option<&'a Snapshot>,
+}
+
 impl Watch {
     /// `seen` is `None` if the monitors do not answer.
     pub fn round(
@@ -97,7 +105,8 @@ impl Watch {
 
         let reports = &plan::with_releases_checked(reports, seen);
         let hosts = plan::hosts(state, ceph, reports, seen);
-        let mut health = self.judge(state, (ceph, &hosts), reports, seen, now);
+        let evidence = Evidence { hosts: &hosts, reports, seen };
+        let mut health = self.judge(state, &ceph.health, evidence, now);
         if health.condition == CephCondition::Healthy && !is_settled {
             let old = ceph.health.clone();
             health = if old.condition == CephCondition::Healthy {
@@ -117,15 +126,8 @@ impl Watch {
         (has_changed.then_some(ManagedChange::Note { is_new, hosts, health }), orders)
     }
 
-    fn judge(
-        &mut self,
-        state: &State,
-        (ceph, hosts): (&ManagedCeph, &[CephHost]),
-        reports: &Reports,
-        seen: Option<&Snapshot>,
-        now: u64,
-    ) -> Health {
-        let old = &ceph.health;
+    fn judge(&mut self, state: &State, old: &Health, evidence: Evidence<'_>, now: u64) -> Health {
+        let Evidence { hosts, reports, seen } = evidence;
         let outage = seen.map_or(Some(NO_ANSWER), |it| {
             (it.data == Data::Inactive || !it.has_active_mds).then_some(NO_IO)
         });

@@ -100,7 +100,7 @@ impl State {
                 // The leader has checked both, but it does not see a change that is still being committed if that
                 // request's client has gone.
                 if self.version >= TASKS {
-                    if let Some(obstacle) = self.obstacle((&work, Rule::Refused), []) {
+                    if let Some(obstacle) = self.obstacle(&work, Rule::Refused, []) {
                         let text = with_remedy(&obstacle.text, obstacle.task);
                         return Err(Rejection::conflict(text));
                     }

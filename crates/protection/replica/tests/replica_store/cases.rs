@@ -26,8 +26,9 @@ fn with_points(points: u8) -> (Site, Receiver) {
 
 fn tracked(site: &Site, token: &str) -> Option<u64> {
     let path = site.path("disk-0");
-    let (disk, of) = (File::open(&path).unwrap(), (VM.parse().unwrap(), 0));
-    changes_at_rest(site.storage.path(), of, (&path, &disk), token).ok().map(|it| it.bytes())
+    let disk = File::open(&path).unwrap();
+    let vm = VM.parse().unwrap();
+    changes_at_rest(site.storage.path(), vm, 0, &path, &disk, token).ok().map(|it| it.bytes())
 }
 
 /// Modifies the replica's disk behind the receiver's back.
