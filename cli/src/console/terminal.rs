@@ -4,8 +4,9 @@
 //! aborts on panic without running destructors, so a panic hook restores the terminal.
 
 use std::io::stdin;
-use std::sync::{Mutex, Once, PoisonError};
+use std::sync::Once;
 
+use parking_lot::Mutex;
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcsetattr};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -26,7 +27,7 @@ impl RawTerminal {
         let mut raw = found.clone();
         raw.make_raw();
         restore_on_panic();
-        *SAVED.lock().unwrap_or_else(PoisonError::into_inner) = Some(found);
+        *SAVED.lock() = Some(found);
         // Create the guard first, so that the terminal is restored even if the next call fails halfway.
         let guard = Self;
         tcsetattr(stdin(), OptionalActions::Flush, &raw).map_err(failed)?;
@@ -41,7 +42,7 @@ impl Drop for RawTerminal {
 }
 
 fn restore() {
-    let saved = SAVED.lock().unwrap_or_else(PoisonError::into_inner).take();
+    let saved = SAVED.lock().take();
     if let Some(saved) = saved {
         // A terminal that is gone needs no restoring.
         let _ = tcsetattr(stdin(), OptionalActions::Now, &saved);

@@ -101,13 +101,13 @@ fn named_and_tagged_vms_are_backed_up_as_one_group() {
     let (lab, state) = mock::serve();
     let unfrozen =
         Backup { consistency_note: "it has no guest agent".into(), ..backup("nas", AT_MS) };
-    state.lock().unwrap().vms = vec![vm("db", &["shop"]), vm("mail", &[]), vm("web", &["shop"])];
-    state.lock().unwrap().progress = vec![Ok(step("backing up")), Ok(done(vec![unfrozen]))];
+    state.lock().vms = vec![vm("db", &["shop"]), vm("mail", &[]), vm("web", &["shop"])];
+    state.lock().progress = vec![Ok(step("backing up")), Ok(done(vec![unfrozen]))];
     let ran = lab.bell("backup create web --tag shop --bandwidth 50M --compare");
     for text in [ID, "backing up: 50 %", "VM web was not frozen: it has no guest agent"] {
         expect(&ran, 0, text);
     }
-    let request: CreateBackupRequest = state.lock().unwrap().last();
+    let request: CreateBackupRequest = state.lock().last();
     let vms = vec!["web".into(), "db".into()];
     assert_eq!(
         request,
@@ -126,13 +126,13 @@ fn named_and_tagged_vms_are_backed_up_as_one_group() {
 #[test]
 fn a_backup_can_be_cancelled_detached_or_lost() {
     let (lab, state) = mock::serve();
-    state.lock().unwrap().vms = vec![vm("web", &[])];
-    state.lock().unwrap().progress = vec![Ok(step("backing up"))];
+    state.lock().vms = vec![vm("web", &[])];
+    state.lock().progress = vec![Ok(step("backing up"))];
     expect(&interrupt(start(lab.command("backup create web"), "backing up")), 1, "cancelled");
-    state.lock().unwrap().ends = true;
+    state.lock().ends = true;
     expect(&lab.bell("backup create web"), 6, "outcome unknown");
     expect(&lab.bell("backup create web --no-wait"), 0, "has begun");
-    let request: CreateBackupRequest = state.lock().unwrap().last();
+    let request: CreateBackupRequest = state.lock().last();
     assert!(request.detach && !request.keep_running);
 }
 
@@ -142,8 +142,8 @@ fn every_listed_time_selects_its_backup() {
     // Two backups in one second, and one at each occurrence of 02:30 on the day on which the clocks go back.
     let times = [AT_MS - 5000, AT_MS, AT_MS + 400, 1_792_888_200_500, 1_792_891_800_500];
     let (lab, state) = mock::serve();
-    state.lock().unwrap().backups = times.map(|at_ms| backup("nas", at_ms)).into();
-    state.lock().unwrap().progress = vec![Ok(done(vec![]))];
+    state.lock().backups = times.map(|at_ms| backup("nas", at_ms)).into();
+    state.lock().progress = vec![Ok(done(vec![]))];
     let list = Ran::from(lab.command("backup list --repo nas").env("TZ", BERLIN).output().unwrap());
     assert_eq!(list.stdout.lines().count(), 1 + times.len(), "{list:?}");
     for (line, at_ms) in list.stdout.lines().skip(1).zip(times) {
@@ -153,7 +153,7 @@ fn every_listed_time_selects_its_backup() {
             restore.arg(&printed).env("TZ", BERLIN).output().unwrap().status.success(),
             "{printed}"
         );
-        let limit = state.lock().unwrap().last::<RestoreBackupRequest>().choice.unwrap().at_ms;
+        let limit = state.lock().last::<RestoreBackupRequest>().choice.unwrap().at_ms;
         assert_eq!(times.into_iter().rfind(|it| *it <= limit), Some(at_ms), "{printed}");
     }
 }
@@ -161,8 +161,8 @@ fn every_listed_time_selects_its_backup() {
 #[test]
 fn a_repository_that_is_offline_does_not_hide_the_others() {
     let (lab, state) = mock::serve();
-    state.lock().unwrap().repositories = vec!["a", "offline", "z"];
-    state.lock().unwrap().backups = vec![backup("a", AT_MS), backup("z", AT_MS - 1)];
+    state.lock().repositories = vec!["a", "offline", "z"];
+    state.lock().backups = vec![backup("a", AT_MS), backup("z", AT_MS - 1)];
     let ran = lab.bell("backup list -o json");
     expect(&ran, 1, "cannot list the backups in offline: it is not mounted");
     assert_eq!([&ran.json()[0]["repository"], &ran.json()[1]["repository"]], ["z", "a"]);
@@ -174,11 +174,11 @@ fn a_repository_that_is_offline_does_not_hide_the_others() {
 fn verify_names_the_damaged_backups_and_fails() {
     let (lab, state) = mock::serve();
     let mut result = done(vec![backup("nas", AT_MS)]);
-    state.lock().unwrap().progress = vec![Ok(result.clone())];
+    state.lock().progress = vec![Ok(result.clone())];
     expect(&lab.bell("backup verify"), 0, "1 backup verified");
     result.damaged =
         vec![BackupDamage { id: ID.into(), problem: "bad pack".into(), ..Default::default() }];
-    state.lock().unwrap().progress = vec![Ok(result)];
+    state.lock().progress = vec![Ok(result)];
     expect(&lab.bell("backup verify"), 1, ID);
     let ran = lab.bell("backup verify -o json");
     assert_eq!((ran.code, &ran.json()["damaged"][0]["problem"]), (1, &"bad pack".into()));
@@ -188,7 +188,7 @@ fn verify_names_the_damaged_backups_and_fails() {
 fn a_restore_continues_after_ctrl_c_once_its_vm_exists() {
     let (lab, state) = mock::serve();
     let started = BackupProgress { vm_id: "42".into(), ..step("starting") };
-    state.lock().unwrap().progress = vec![Ok(started)];
+    state.lock().progress = vec![Ok(started)];
     let instant = "backup restore web --latest --as copy --start";
     assert_eq!(lab.bell(&format!("{instant} --no-wait -o json")).json()["vm_id"], "42");
     expect(
@@ -198,9 +198,9 @@ fn a_restore_continues_after_ctrl_c_once_its_vm_exists() {
     );
     let copy_first = format!("{instant} --copy-first --no-wait");
     expect(&lab.bell(&copy_first), 0, "is starting");
-    state.lock().unwrap().progress = vec![Ok(step("restoring"))];
+    state.lock().progress = vec![Ok(step("restoring"))];
     expect(&interrupt(start(lab.command(&copy_first), "restoring")), 1, "cancelled");
-    state.lock().unwrap().progress = vec![Err(Status::already_exists("VM web exists"))];
+    state.lock().progress = vec![Err(Status::already_exists("VM web exists"))];
     expect(&lab.bell("backup restore web --latest"), 4, "cannot restore web: VM web exists");
     expect(&lab.bell("backup restore web"), 2, "--latest");
 }
@@ -208,17 +208,17 @@ fn a_restore_continues_after_ctrl_c_once_its_vm_exists() {
 #[test]
 fn deleting_needs_confirmation_and_pruning_a_retention() {
     let (lab, state) = mock::serve();
-    state.lock().unwrap().progress = vec![Ok(done(vec![backup("nas", AT_MS)]))];
+    state.lock().progress = vec![Ok(done(vec![backup("nas", AT_MS)]))];
     expect(&lab.bell(&format!("backup delete {ID} --repo nas")), 2, "--repo nas --yes");
-    assert!(state.lock().unwrap().requests::<BackupChoice>().is_empty());
+    assert!(state.lock().requests::<BackupChoice>().is_empty());
     expect(&lab.bell(&format!("backup delete {ID} --yes")), 0, "deleted");
     expect(&lab.bell("backup prune"), 0, "no backup is deleted");
     expect(&lab.bell("backup prune web --keep-daily 7 --dry-run"), 0, "1 backup would be deleted");
-    let request: PruneBackupsRequest = state.lock().unwrap().last();
+    let request: PruneBackupsRequest = state.lock().last();
     assert_eq!(request.keep, Some(Retention { daily: 7, ..Default::default() }));
     assert_eq!((request.dry_run, request.time_zone.as_str()), (true, "UTC"));
     expect(&lab.bell("backup prune --release-pins-of gone"), 0, "deleted");
-    assert_eq!(state.lock().unwrap().last::<PruneBackupsRequest>().release_pins_of, "gone");
+    assert_eq!(state.lock().last::<PruneBackupsRequest>().release_pins_of, "gone");
 }
 
 #[test]
@@ -228,9 +228,9 @@ fn a_policy_takes_the_time_zone_of_this_machine() {
     let ran = Ran::from(lab.command(line).env("TZ", "Europe/Berlin").output().unwrap());
     expect(&ran, 0, "covers no VM");
     assert!(ran.stderr.contains("this machine's time zone, Europe/Berlin"), "{ran:?}");
-    let policy: BackupPolicy = state.lock().unwrap().last();
+    let policy: BackupPolicy = state.lock().last();
     assert_eq!((policy.time_zone.as_str(), policy.vms.len()), ("Europe/Berlin", 2));
-    state.lock().unwrap().policies = vec![BackupPolicy { last_error: "full".into(), ..policy }];
+    state.lock().policies = vec![BackupPolicy { last_error: "full".into(), ..policy }];
     expect(&lab.bell("backup policy list"), 0, "the last run failed: full");
     assert_eq!(lab.bell("backup policy show nightly -o json").json()["keep"]["last"], 3);
     expect(&lab.bell("backup policy show other"), 3, "policy list");
@@ -241,7 +241,7 @@ fn a_policy_takes_the_time_zone_of_this_machine() {
     let unknown = Ran::from(lab.command(line).env("TZ", "Mars/Base").output().unwrap());
     expect(&unknown, 0, "TZ is `Mars/Base`, which is not a known time zone, so UTC is used");
     assert!(!unknown.stderr.contains("this machine's time zone"), "{unknown:?}");
-    assert_eq!(state.lock().unwrap().last::<BackupPolicy>().time_zone, "UTC");
+    assert_eq!(state.lock().last::<BackupPolicy>().time_zone, "UTC");
 }
 
 #[test]
@@ -275,12 +275,12 @@ fn backup_status_highlights_vms_without_a_backup() {
     let (lab, state) = mock::serve();
     let status =
         |vm: &str, last_at_ms| VmBackupStatus { vm: vm.into(), last_at_ms, ..Default::default() };
-    state.lock().unwrap().status.vms = vec![status("db", 1000), status("web", 0)];
+    state.lock().status.vms = vec![status("db", 1000), status("web", 0)];
     let ran = lab.bell("backup status");
     expect(&ran, 0, "VMs without a backup (1 of 2): web");
     assert!(ran.stdout.lines().nth(1).unwrap().starts_with("web  NEVER"), "{ran:?}");
     let db = Vm { last_backup_ms: 1000, restoring_backup: ID.into(), ..vm("db", &[]) };
-    state.lock().unwrap().vms = vec![db];
+    state.lock().vms = vec![db];
     expect(&lab.bell("vm show db"), 0, " d ago (1970-01-01 00:00:01");
     expect(&lab.bell("vm show db"), 0, &format!("being filled from backup {ID}"));
     assert_eq!(lab.bell("vm show db -o json").json()["last_backup_ms"], 1000);

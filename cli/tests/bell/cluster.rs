@@ -74,7 +74,7 @@ fn command_waits_and_shows_steps_and_downtime() {
             "task 12 migrate web-1: done"
         ]
     );
-    assert_eq!(*calls.lock().unwrap(), ["migrate web-1", "watch 12", "get web-1"]);
+    assert_eq!(*calls.lock(), ["migrate web-1", "watch 12", "get web-1"]);
     let json = lab.bell("vm migrate web-1 -o json").json();
     assert_eq!((&json["task_id"], &json["task"]["outcome"]), (&12.into(), &"done".into()));
 }
@@ -85,7 +85,7 @@ fn dry_run_migrates_nothing() {
     let plan = lab.bell("vm migrate web-1 --to n2 --dry-run");
     assert_eq!((plan.code, plan.stdout.contains("To    n2")), (0, true), "{plan:?}");
     assert_eq!(lab.bell("vm migrate web-1 --dry-run -o json").json()["destination"], "n2");
-    assert_eq!(*calls.lock().unwrap(), ["plan web-1 n2", "plan web-1 "]);
+    assert_eq!(*calls.lock(), ["plan web-1 n2", "plan web-1 "]);
 }
 
 #[test]
@@ -93,7 +93,7 @@ fn no_wait_prints_the_task_id() {
     let (lab, calls) = Lab::with(Behaviour::Serve);
     let ran = lab.bell("vm migrate web-1 --no-wait");
     assert_eq!((ran.code, ran.stdout.as_str(), ran.stderr.as_str()), (0, "12\n", ""));
-    assert_eq!(*calls.lock().unwrap(), ["migrate web-1"]);
+    assert_eq!(*calls.lock(), ["migrate web-1"]);
     assert_eq!(lab.bell("node drain n1 --no-wait").stdout, "7\n8\n");
     assert_eq!(lab.bell("node resume n1").stdout, "node n1 is online\n");
     let json = lab.bell("vm start web-1 --no-wait -o json").json();
@@ -108,7 +108,7 @@ fn node_remove_and_remove_controller_each_remove_only_that_role() {
     assert!(node.stderr.contains("rm -r /var/lib/bellwether/agent"), "{node:?}");
     let controller = lab.bell("cluster remove-controller n3 -o json");
     assert_eq!(controller.json()["nodes_total"], 3, "{controller:?}");
-    assert_eq!(*calls.lock().unwrap(), ["remove agent n3", "remove controller n3"]);
+    assert_eq!(*calls.lock(), ["remove agent n3", "remove controller n3"]);
 }
 
 #[test]
@@ -131,7 +131,7 @@ fn what_if_and_explain_answer_queries() {
         "explain web-1",
         "explain-task 12",
     ];
-    assert_eq!(*calls.lock().unwrap(), asked);
+    assert_eq!(*calls.lock(), asked);
 }
 
 #[test]
@@ -145,7 +145,7 @@ fn only_the_named_rules_and_settings_change() {
     );
     assert_eq!(lab.bell("node unquarantine n1").stdout, "node n1 is online\n");
     let asked = ["set web-1 [\"n2\", \"n1\"] 22-6", "set-cluster 1", "unquarantine n1"];
-    assert_eq!(*calls.lock().unwrap(), asked);
+    assert_eq!(*calls.lock(), asked);
     for nothing in ["vm set web-1", "cluster set"] {
         let refused = lab.bell(nothing);
         assert_eq!(refused.code, 2, "{refused:?}");
@@ -169,7 +169,7 @@ fn hosts_are_labelled_and_the_loss_of_a_site_is_forecast() {
         "what-if east/",
         "what-if east/r1",
     ];
-    assert_eq!(*calls.lock().unwrap(), asked);
+    assert_eq!(*calls.lock(), asked);
     let ignored = lab.bell("cluster set --reserve-domain site");
     assert!(ignored.code == 4 && ignored.stderr.contains("too old"), "{ignored:?}");
 }
@@ -196,7 +196,7 @@ fn hardware_is_changed_by_set_disk_and_nic() {
         "resize 1073741824 web-1",
         "resize 2147483648 web-1",
     ];
-    assert_eq!(*calls.lock().unwrap(), asked);
+    assert_eq!(*calls.lock(), asked);
     assert_eq!(lab.bell("vm disk add web-1 path=d,format=raw").code, 2);
     let resize = "vm disk resize web-1 /d 2G";
     assert_eq!(lab.bell(resize).stdout, "disk /d of VM web-1 resized: 2 GiB\n");
@@ -232,7 +232,7 @@ fn command_aliases_are_accepted() {
     let (lab, calls) = Lab::with(Behaviour::Serve);
     let status = lab.bell("status");
     assert_eq!((status.code, &status.stdout), (0, &lab.bell("cluster status").stdout));
-    assert_eq!(*calls.lock().unwrap(), ["status", "status"]);
+    assert_eq!(*calls.lock(), ["status", "status"]);
 }
 
 #[test]
@@ -248,7 +248,7 @@ fn checkpoint_restore_stops_the_vm_only_on_request() {
         let done = lab.bell(line);
         assert_eq!(done.code, 0, "{done:?}");
     }
-    let mut asked = calls.lock().unwrap().clone();
+    let mut asked = calls.lock().clone();
     asked.retain(|call| {
         ["take", "back", "node", "stop", "delete"].iter().any(|it| call.starts_with(it))
     });
@@ -276,7 +276,7 @@ fn a_checkpoint_restore_that_would_be_refused_leaves_the_vm_running() {
     let refused = lab.bell("vm checkpoint restore restored cold --stop --yes");
     assert_eq!(refused.code, 4, "{refused:?}");
     assert!(refused.stderr.contains("has another disk"), "{refused:?}");
-    assert!(!calls.lock().unwrap().iter().any(|call| call.starts_with("stop")));
+    assert!(!calls.lock().iter().any(|call| call.starts_with("stop")));
 }
 
 #[test]
@@ -287,7 +287,7 @@ fn reboot_stops_the_vm_and_then_starts_it() {
         assert_eq!(done.code, 0, "{done:?}");
     }
     assert_eq!(lab.bell("vm reboot web-1 --no-wait").code, 2);
-    let mut asked = calls.lock().unwrap().clone();
+    let mut asked = calls.lock().clone();
     asked.retain(|call| ["shutdown", "stop", "start"].iter().any(|it| call.starts_with(it)));
     assert_eq!(asked, ["shutdown web-1", "start web-1", "stop web-1", "start web-1"]);
 }
@@ -312,7 +312,7 @@ fn a_reset_of_a_hung_guest_names_the_command_that_works() {
     let remedy = failed.stderr.lines().find(|line| line.starts_with("remedy:"));
     assert_eq!(failed.code, 1, "{failed:?}");
     assert!(remedy.is_some_and(|it| it.contains("`bell vm reboot hung --stop`")), "{failed:?}");
-    assert!(!calls.lock().unwrap().iter().any(|call| call.starts_with("start")), "{calls:?}");
+    assert!(!calls.lock().iter().any(|call| call.starts_with("start")), "{calls:?}");
 }
 
 #[test]
@@ -332,7 +332,7 @@ fn irreversible_commands_need_confirmation() {
         assert!(refused.stderr.contains(&format!("remedy: bell {line} --yes\n")), "{refused:?}");
     }
     let looks = |call: &String| call.starts_with("get ") || call.starts_with("node ");
-    assert!(calls.lock().unwrap().iter().all(looks), "{calls:?}");
+    assert!(calls.lock().iter().all(looks), "{calls:?}");
     // Deleting a VM without saved memory loses nothing, so it needs no `--yes`.
     for line in ["vm delete web-1", "vm delete saved --yes"] {
         assert_eq!(lab.bell(line).code, 0, "{line}");
@@ -346,7 +346,7 @@ fn a_drain_waits_until_the_node_is_empty() {
     assert_eq!((drained.code, drained.stdout.as_str()), (0, "node n1 is in maintenance\n"));
     let progress = "node n1 is draining, remaining VMs: web-1; its VMs are moving away\n";
     assert_eq!(drained.stderr, progress);
-    let mut of_the_node = calls.lock().unwrap().clone();
+    let mut of_the_node = calls.lock().clone();
     of_the_node.retain(|call| call != "task" && !call.starts_with("get "));
     assert_eq!(of_the_node, ["drain n1", "node n1", "node n1"]);
 
@@ -354,9 +354,9 @@ fn a_drain_waits_until_the_node_is_empty() {
     assert_eq!((&json["node"]["phase"], &json["tasks"]), (&"maintenance".into(), &().into()));
     assert_eq!(json["task_ids"], serde_json::json!([7, 8]));
 
-    calls.lock().unwrap().clear();
+    calls.lock().clear();
     assert_eq!(lab.bell("node drain empty").stdout, "node empty is in maintenance\n");
-    assert_eq!(*calls.lock().unwrap(), ["drain empty"]);
+    assert_eq!(*calls.lock(), ["drain empty"]);
 }
 
 #[test]
@@ -430,7 +430,7 @@ fn each_refusal_has_its_exit_code_and_keeps_its_message() {
         let refused = lab.bell("vm start web-1");
         assert_eq!(refused.code, code, "{refused:?}");
         assert!(refused.stdout.is_empty() && refused.stderr.contains("the words"), "{refused:?}");
-        assert_eq!(calls.lock().unwrap().len(), 1, "no mutation is repeated");
+        assert_eq!(calls.lock().len(), 1, "no mutation is repeated");
     }
 }
 
@@ -442,8 +442,8 @@ fn queries_and_unstarted_mutations_are_retried_on_the_next_controller() {
     let serving = lab.serve(Behaviour::Serve);
     assert_eq!(lab.bell("vm list").code, 0);
     assert_eq!(lab.bell("vm pause web-1").stdout, "VM web-1 is running on n1\n");
-    assert_eq!(*electing.lock().unwrap(), ["vms", "pause web-1"]);
-    assert_eq!(*serving.lock().unwrap(), ["vms", "pause web-1"]);
+    assert_eq!(*electing.lock(), ["vms", "pause web-1"]);
+    assert_eq!(*serving.lock(), ["vms", "pause web-1"]);
 }
 
 #[test]
@@ -453,7 +453,7 @@ fn a_mutation_skips_a_powered_off_controller() {
     let serving = lab.serve(Behaviour::Serve);
     let done = lab.bell("vm pause web-1");
     assert_eq!(done.code, 0, "{done:?}");
-    assert_eq!(*serving.lock().unwrap(), ["pause web-1"]);
+    assert_eq!(*serving.lock(), ["pause web-1"]);
 }
 
 #[test]
@@ -465,8 +465,8 @@ fn a_mutation_with_unknown_outcome_is_never_retried() {
         let ran = lab.bell("vm migrate web-1 --timeout 2s");
         assert_eq!(ran.code, 6, "{ran:?}");
         assert!(ran.stderr.contains("outcome unknown; check `bell task list`"), "{ran:?}");
-        assert_eq!(*asked.lock().unwrap(), ["migrate web-1"]);
-        assert!(second.lock().unwrap().is_empty());
+        assert_eq!(*asked.lock(), ["migrate web-1"]);
+        assert!(second.lock().is_empty());
     }
 }
 
@@ -489,8 +489,8 @@ fn watch_resumes_on_another_controller() {
     let moved = lab.bell("vm migrate web-1");
     assert_eq!(moved.code, 0, "{moved:?}");
     assert_eq!(moved.stderr.matches("prepare").count(), 1, "a step is shown once: {moved:?}");
-    assert_eq!(*first.lock().unwrap(), ["migrate web-1", "watch 12"]);
-    assert_eq!(second.lock().unwrap()[0], "watch 12");
+    assert_eq!(*first.lock(), ["migrate web-1", "watch 12"]);
+    assert_eq!(second.lock()[0], "watch 12");
 }
 
 #[test]
@@ -536,7 +536,7 @@ fn only_an_administrator_of_this_cluster_gets_in() {
     let stranger = lab.bell("vm list");
     assert_eq!(stranger.code, 5, "{stranger:?}");
     assert!(stranger.stderr.contains("certificate was refused"), "{stranger:?}");
-    assert!(calls.lock().unwrap().is_empty());
+    assert!(calls.lock().is_empty());
 
     // The Raft port rejects the TLS handshake. No request was read, so `bell` knows that nothing was done.
     let mut wrong_port = Lab::new();
@@ -574,13 +574,13 @@ fn vm_is_created_from_options() {
         "vm create web --memory 256M --kernel /k --disk path=/d,format=raw --owner n2 --start";
     let made = lab.bell(line);
     assert_eq!((made.code, made.stdout.as_str()), (0, "VM web is stopped\n"), "{made:?}");
-    assert_eq!(*calls.lock().unwrap(), ["nodes", "create web [2] start=true"]);
+    assert_eq!(*calls.lock(), ["nodes", "create web [2] start=true"]);
     assert_eq!(lab.bell(&line.replace("n2", "n1,n2")).code, 0);
-    assert_eq!(calls.lock().unwrap().split_off(2), ["nodes", "create web [1, 2] start=true"]);
+    assert_eq!(calls.lock().split_off(2), ["nodes", "create web [1, 2] start=true"]);
     assert_eq!(lab.bell(&line.replace("n2", "n9")).code, 3);
     assert_eq!(lab.bell(&line.replace("256M", "3M")).code, 2);
     assert_eq!(lab.bell(&line.replace("256M", "256MB")).code, 2);
-    assert_eq!(calls.lock().unwrap().len(), 3, "what cannot be is not sent");
+    assert_eq!(calls.lock().len(), 3, "what cannot be is not sent");
 }
 
 #[test]
@@ -592,15 +592,15 @@ fn dangerous_commands_need_explicit_confirmation() {
     let unconfirmed = lab.bell("vm stop web-1");
     assert_eq!(unconfirmed.code, 2);
     assert!(unconfirmed.stderr.contains("remedy: bell vm stop web-1 --yes"), "{unconfirmed:?}");
-    assert!(calls.lock().unwrap().is_empty());
+    assert!(calls.lock().is_empty());
 
     let asserted = lab.bell("node confirm-down n1");
     assert_eq!(asserted.code, 2);
     assert!(asserted.stderr.contains("powered off"), "{asserted:?}");
     assert_eq!(lab.bell("node confirm-down n1 --confirm n2").code, 2);
-    assert_eq!(*calls.lock().unwrap(), ["node n1", "node n1"]);
+    assert_eq!(*calls.lock(), ["node n1", "node n1"]);
     assert_eq!(lab.bell("node confirm-down 1 --confirm n1").code, 0);
-    assert_eq!(calls.lock().unwrap().last().unwrap(), "confirm n1");
+    assert_eq!(calls.lock().last().unwrap(), "confirm n1");
 }
 
 #[test]
@@ -609,7 +609,7 @@ fn events_print_as_a_json_array_or_one_per_line() {
     let all = lab.bell("event list --after 3 -o json").json();
     assert_eq!(all.as_array().unwrap().len(), 2);
     assert_eq!(all[0]["seq"], 4);
-    calls.lock().unwrap().clear();
+    calls.lock().clear();
 
     let followed = lab.bell("event list --follow --timeout 3s -o json");
     assert_eq!(followed.code, 0, "{followed:?}");
@@ -624,7 +624,7 @@ fn events_print_as_a_json_array_or_one_per_line() {
         numbers.len() > 2 && numbers.iter().copied().eq(1..=numbers.len() as u64),
         "{numbers:?}"
     );
-    assert_eq!(calls.lock().unwrap()[1], "events 2", "taken up after the last one seen");
+    assert_eq!(calls.lock()[1], "events 2", "taken up after the last one seen");
 }
 
 #[test]
@@ -640,7 +640,7 @@ fn console_ends_on_matching_text_or_timeout() {
     assert_eq!((timed.code, timed.stdout.as_str()), (0, "tick 1\ntick 2\n"));
     assert!(began.elapsed() >= Duration::from_secs(2));
     assert_eq!(lab.bell("vm console web-1 --until never --for 300ms").code, 6);
-    let calls = calls.lock().unwrap();
+    let calls = calls.lock();
     assert_eq!(calls[..3], ["console web-1", "console web-1", "console web-1 hvc0"]);
 }
 

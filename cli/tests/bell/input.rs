@@ -35,7 +35,7 @@ fn a_specification_is_read_in_any_encoding_and_letter_case() {
             assert_eq!(ran.code, 0, "{ran:?}");
         }
     }
-    assert_eq!(*calls.lock().unwrap(), ["create web [] start=false"; 8]);
+    assert_eq!(*calls.lock(), ["create web [] start=false"; 8]);
 }
 
 #[test]
@@ -141,7 +141,7 @@ fn a_suggested_command_goes_to_the_cluster_that_was_named() {
     let suggested = asked.stderr.split_once("remedy: ").unwrap().1;
     assert_eq!(suggested, "bell --config 'other file.toml' --context other vm stop web --yes\n");
     succeed(&lab, suggested);
-    assert_eq!(calls.lock().unwrap()[0], "stop web");
+    assert_eq!(calls.lock()[0], "stop web");
 }
 
 #[test]
@@ -161,10 +161,7 @@ fn the_hint_after_an_import_works_for_any_path() {
         assert_eq!(made.stdout.lines().count(), 1, "{made:?}");
         let disk = made.stderr.split_once("with --disk ").unwrap().1;
         succeed(&lab, &format!("bell vm disk add web {disk}"));
-        assert_eq!(
-            calls.lock().unwrap().last().unwrap(),
-            &format!("hardware web 0 [{target:?}] []")
-        );
+        assert_eq!(calls.lock().last().unwrap(), &format!("hardware web 0 [{target:?}] []"));
     }
 }
 

@@ -54,7 +54,7 @@ fn all_requests_go_out_before_any_wait_and_a_failure_stops_no_other() {
     let (lab, calls) = Lab::with(Behaviour::Serve);
     let ran = lab.bell("vm shutdown a locked hung b a");
     let requests = ["shutdown a", "shutdown locked", "shutdown hung", "shutdown b"];
-    assert_eq!(calls.lock().unwrap()[5..9], requests);
+    assert_eq!(calls.lock()[5..9], requests);
     assert_eq!((ran.code, ran.stdout.matches("VM ").count()), (1, 2), "{ran:?}");
     for expected in
         ["for 2 of 4 VMs", "  locked: cannot shut down VM locked: VM locked is busy", "(task 13)"]

@@ -9,7 +9,7 @@ const KEY: &str =
     "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIAEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEB me@host";
 
 fn last_provisioned(lab: &Lab) -> (v1::VmSpec, v1::ProvisionRequest) {
-    let request = lab.provisioned.lock().unwrap().last().unwrap().clone();
+    let request = lab.provisioned.lock().last().unwrap().clone();
     (request.vm.clone().unwrap().spec.unwrap(), request)
 }
 
@@ -59,7 +59,7 @@ fn names_of_disks_and_networks_are_resolved_before_anything_is_made() {
         let refused = lab.bell(&line.replace(right, "other"));
         assert!(refused.code == 3 && refused.stderr.contains(remedy), "{refused:?}");
     }
-    assert_eq!(lab.provisioned.lock().unwrap().len(), 1);
+    assert_eq!(lab.provisioned.lock().len(), 1);
     assert_eq!(lab.bell("what-if add-vm big --image debian").code, 0);
     assert_eq!(take_requests(&calls).last().unwrap(), "what-if [] [] big");
 }
@@ -96,7 +96,7 @@ fn a_file_without_a_public_key_is_refused_and_never_quoted() {
         assert!(refused.code == 2 && refused.stderr.contains(expected), "{refused:?}");
         assert!(!refused.stderr.contains("SECRET"), "{refused:?}");
     }
-    assert!(calls.lock().unwrap().is_empty());
+    assert!(calls.lock().is_empty());
 }
 
 #[test]

@@ -110,7 +110,7 @@ fn a_node_is_declared_dead_only_by_typing_its_name() {
         terminal.type_keys(typed.as_bytes());
         assert_eq!(bell.wait().unwrap().code(), Some(code));
     }
-    assert_eq!(*calls.lock().unwrap(), ["node 1", "node 1", "confirm n1"]);
+    assert_eq!(*calls.lock(), ["node 1", "node 1", "confirm n1"]);
 }
 
 #[test]
@@ -125,7 +125,7 @@ fn a_vm_is_reverted_only_if_the_operator_confirms() {
         terminal.type_keys(typed.as_bytes());
         assert_eq!(bell.wait().unwrap().code(), Some(code));
     }
-    let reverts = calls.lock().unwrap().iter().filter(|call| call.starts_with("back")).count();
+    let reverts = calls.lock().iter().filter(|call| call.starts_with("back")).count();
     assert_eq!(reverts, 1);
 }
 
@@ -178,7 +178,7 @@ fn removals_ask_on_a_terminal_and_nowhere_else() {
         terminal.type_keys(b"n\n");
         assert_eq!(bell.wait().unwrap().code(), Some(2), "{line}");
     }
-    assert!(calls.lock().unwrap().is_empty());
+    assert!(calls.lock().is_empty());
     assert_eq!(lab.bell("node remove n1").code, 0);
     let terminal = Terminal::new();
     assert_eq!(terminal.start(&lab, "node remove n1 --yes").wait().unwrap().code(), Some(0));

@@ -237,6 +237,7 @@ async fn known_peer_stays_connected_until_its_exemption_ends() {
     let addr = listener.local_addr().unwrap();
     let stay = Some(StayLimits { time: Duration::from_millis(50), connections_max: 1 });
     let (exemption, ended) = futures::channel::oneshot::channel::<()>();
+    #[expect(clippy::disallowed_types, reason = "this crate does not depend on parking_lot")]
     let first_only = std::sync::Mutex::new(Some(ended.map(drop).boxed()));
     let mut incoming = TlsIncoming::new(listener, tls, ServeLimits { stay, ..Default::default() })
         .exempting(move |_| first_only.lock().unwrap().take());

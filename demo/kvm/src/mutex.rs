@@ -1,5 +1,10 @@
 //! The library's mutex.
 
+#![expect(
+    clippy::disallowed_types,
+    reason = "the comment of `Mutex` says why it is the standard one"
+)]
+
 use std::sync::{MutexGuard, PoisonError};
 
 /// The standard mutex, without poisoning.

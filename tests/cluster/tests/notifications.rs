@@ -2,10 +2,11 @@
 //! changes.
 
 use std::process::Command;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
 use bellwether_cluster_tests::{Cluster, Options, Server, tool, wait_for};
+use parking_lot::Mutex;
 use ring::hmac;
 use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject;
@@ -62,7 +63,7 @@ async fn with_servers_a_dead_node_is_reported_by_webhook_and_mail() -> Result<()
     );
 
     cluster.node(leader).kill_controller();
-    receiver.log().has_recovered = true;
+    receiver.0.lock().has_recovered = true;
     receiver.gets("/flaky", &alert).await?;
     wait_for("the backlog to be sent", SOON, async || {
         let now = target(&cluster, "flaky").await?;
@@ -194,10 +195,10 @@ impl Receiver {
         let status = match head.split(' ').nth(1).unwrap_or_default() {
             _ if header("x-bellwether-signature: sha256=") != signature => "403 Forbidden",
             "/moved" => "307 Temporary Redirect\r\nLocation: /errors",
-            "/flaky" if !self.log().has_recovered => "503 Service Unavailable",
+            "/flaky" if !self.0.lock().has_recovered => "503 Service Unavailable",
             path => {
                 let body = serde_json::from_slice(&body)?;
-                self.log().accepted.push((path.to_owned(), body));
+                self.0.lock().accepted.push((path.to_owned(), body));
                 "200 OK"
             }
         };
@@ -207,12 +208,9 @@ impl Receiver {
         Ok(stream.shutdown().await?)
     }
 
-    fn log(&self) -> MutexGuard<'_, Log> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn bodies(&self, path: &str) -> Vec<Value> {
-        self.log()
+        self.0
+            .lock()
             .accepted
             .iter()
             .filter(|(to, _)| to == path)

@@ -2,10 +2,11 @@
 //! removed.
 
 use std::ops::ControlFlow;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bellwether_import::{Error, Job, Scratch};
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
@@ -50,7 +51,7 @@ impl<'a> Local<'a> {
         let meter = Arc::new(Mutex::new(Some(Meter::new(self.output))));
         let running = Running(Arc::clone(&meter));
         let job = self.scratch.job(move |step, bytes, total_bytes| {
-            let mut meter = meter.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut meter = meter.lock();
             let Some(meter) = meter.as_mut() else { return ControlFlow::Break(()) };
             meter.show(step, bytes.max(done_bytes), total_bytes);
             ControlFlow::Continue(())
@@ -91,7 +92,7 @@ struct Running(Arc<Mutex<Option<Meter>>>);
 
 impl Drop for Running {
     fn drop(&mut self) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.0.lock() = None;
     }
 }
 

@@ -4,9 +4,10 @@ use std::any::Any;
 use std::convert::Infallible;
 use std::future::ready;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bellwether_proto::v1::*;
+use parking_lot::Mutex;
 use prost::Message;
 use tokio_stream::{Stream, StreamExt};
 use tonic::body::Body;
@@ -67,7 +68,7 @@ async fn route(
     macro_rules! answer {
         ($kind:ident, $request:ty, $reply:expr) => {{
             let handler = service_fn(move |request: Request<$request>| {
-                let (mut state, request) = (state.lock().unwrap(), request.into_inner());
+                let (mut state, request) = (state.lock(), request.into_inner());
                 state.requests.push(Box::new(request.clone()));
                 let reply: fn(&State, $request) -> _ = $reply;
                 ready(Ok::<_, Status>(Response::new(reply(&state, request))))
@@ -77,7 +78,7 @@ async fn route(
     }
     let method = call.uri().path().rsplit('/').next().unwrap().to_owned();
     let (has_result, is_committed) = {
-        let state = state.lock().unwrap();
+        let state = state.lock();
         (state.result.is_some(), state.is_committed)
     };
     Ok(match method.as_str() {
@@ -129,8 +130,7 @@ async fn route(
         "ReadBackup" => {
             let handler = service_fn(move |request: Request<Streaming<BackupRead>>| {
                 let state = Arc::clone(&state);
-                let replies =
-                    request.into_inner().map(move |it| read(&mut state.lock().unwrap(), it?));
+                let replies = request.into_inner().map(move |it| read(&mut state.lock(), it?));
                 ready(Ok::<_, Status>(Response::new(replies)))
             });
             Grpc::new(ProstCodec::default()).streaming(handler, call).await

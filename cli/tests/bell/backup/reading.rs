@@ -28,7 +28,7 @@ fn an_export_is_sparse_and_its_specification_creates_the_vm() {
     let (lab, state) = mock::serve();
     let mut large = backup("nas", AT_MS);
     large.files[0].bytes = 1 << 40;
-    state.lock().unwrap().backups = vec![large];
+    state.lock().backups = vec![large];
     let to = lab.base.path().join("new/web");
     let export = format!("backup export web --latest --to {}", to.display());
     expect(&lab.bell(&export), 0, "disk-0.raw");
@@ -36,11 +36,11 @@ fn an_export_is_sparse_and_its_specification_creates_the_vm() {
     let (metadata, mut head) = (file.metadata().unwrap(), vec![0; DISK_BYTES]);
     std::os::unix::fs::FileExt::read_exact_at(&file, &mut head, 0).unwrap();
     assert!(head == disk() && metadata.len() == 1 << 40 && metadata.blocks() * 512 < 1 << 20);
-    assert!(state.lock().unwrap().requests::<BackupRead>().len() < 20, "zeros are not requested");
+    assert!(state.lock().requests::<BackupRead>().len() < 20, "zeros are not requested");
 
     let created = lab.bell(&format!("vm create --file {}/vm.json", to.display()));
     assert_eq!(created.code, 0, "{created:?}");
-    let request: CreateVmRequest = state.lock().unwrap().last();
+    let request: CreateVmRequest = state.lock().last();
     let spec = request.spec.unwrap();
     assert_eq!(Path::new(&spec.disks[0].path), to.join("disk-0.raw"));
     assert_eq!((spec.vcpus, spec.nics[0].mac.as_str()), (2, "02:00:00:00:00:01"));
@@ -54,11 +54,11 @@ fn an_export_is_sparse_and_its_specification_creates_the_vm() {
 #[test]
 fn a_failed_export_leaves_nothing() {
     let (lab, state) = mock::serve();
-    state.lock().unwrap().backups = vec![backup("nas", AT_MS)];
-    state.lock().unwrap().damaged_at = Some(5 << 20);
+    state.lock().backups = vec![backup("nas", AT_MS)];
+    state.lock().damaged_at = Some(5 << 20);
     let export = format!("backup export web --latest --to {}/new/web", lab.base.path().display());
     expect(&lab.bell(&export), 1, "fails authentication");
-    state.lock().unwrap().backups[0].files[0].name = "../disk-0".into();
+    state.lock().backups[0].files[0].name = "../disk-0".into();
     expect(&lab.bell(&export), 1, "invalid name");
     assert!(!lab.base.path().join("new").exists());
 }
@@ -66,7 +66,7 @@ fn a_failed_export_leaves_nothing() {
 #[test]
 fn damage_fails_only_the_reads_that_touch_it() {
     let (lab, state) = mock::serve();
-    state.lock().unwrap().backups = vec![backup("nas", AT_MS)];
+    state.lock().backups = vec![backup("nas", AT_MS)];
     let socket = lab.base.path().join("nbd");
     let serve = format!("backup serve web --latest --socket {}", socket.display());
     let server = start(lab.command(&serve), "serving");
@@ -74,17 +74,16 @@ fn damage_fails_only_the_reads_that_touch_it() {
     expect(&lab.bell(&serve), 4, "already exists");
     let (mut first, mut second) = (connect(&socket), connect(&socket));
     assert!(read(&mut first, 1, DISK_BYTES - 1).unwrap() == disk()[1..]);
-    state.lock().unwrap().damaged_at = Some(100);
+    state.lock().damaged_at = Some(100);
     assert_eq!(read(&mut second, 0, 512), None);
     assert_eq!(read(&mut second, 2 << 20, 512).unwrap(), disk()[2 << 20..][..512]);
-    state.lock().unwrap().damaged_at = Some((2 << 20) + 600);
+    state.lock().damaged_at = Some((2 << 20) + 600);
     assert_eq!(
         read(&mut first, (2 << 20) + 512, 99).unwrap(),
         disk()[(2 << 20) + 512..][..99],
         "it is cached"
     );
-    let mut choices =
-        state.lock().unwrap().requests::<BackupRead>().into_iter().filter_map(|it| it.choice);
+    let mut choices = state.lock().requests::<BackupRead>().into_iter().filter_map(|it| it.choice);
     assert_eq!(choices.next_back().unwrap().id, ID, "the backup stays the same");
     expect(&interrupt(server), 0, "nbd+unix:///disk-0?socket=");
     assert!(!socket.exists());

@@ -36,7 +36,7 @@ fn a_text_key_is_the_same_however_it_was_saved_and_a_binary_one_is_unchanged() {
     };
     let key_of = |bytes: &[u8]| {
         expect(&add(bytes), 0, "created");
-        state.lock().unwrap().last::<AddRepositoryRequest>().secrets.unwrap().key
+        state.lock().last::<AddRepositoryRequest>().secrets.unwrap().key
     };
     for text in [KEY.to_owned(), format!("\u{feff}{KEY}\r\n"), format!("\n {KEY} \n\n")] {
         let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
@@ -68,7 +68,7 @@ fn credentials_come_from_the_environment_or_a_file_and_are_never_printed() {
     };
     let sent = |ran: Ran| {
         assert_eq!(ran.json()["location"]["s3_url"], "http://127.0.0.1:1/b");
-        let secrets = state.lock().unwrap().last::<AddRepositoryRequest>().secrets.unwrap();
+        let secrets = state.lock().last::<AddRepositoryRequest>().secrets.unwrap();
         [secrets.s3_access_key_id, secrets.s3_secret_access_key]
     };
     let s3 = "--s3 http://127.0.0.1:1/b";

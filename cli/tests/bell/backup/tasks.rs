@@ -19,15 +19,15 @@ fn ended(outcome: &str, backup: Option<BackupProgress>) -> TaskProgress {
 #[test]
 fn a_broken_stream_ends_with_the_outcome_of_its_task() {
     let (lab, state) = mock::serve();
-    state.lock().unwrap().progress = vec![Ok(begun()), Err(Status::aborted("the leader changed"))];
+    state.lock().progress = vec![Ok(begun()), Err(Status::aborted("the leader changed"))];
     expect(&lab.bell("backup prune"), 4, "the leader changed");
-    state.lock().unwrap().result = Some(ended("done", Some(done(vec![]))));
+    state.lock().result = Some(ended("done", Some(done(vec![]))));
     let ran = lab.bell("backup prune");
     expect(&ran, 0, "task 7 pruning: 50 %");
     expect(&ran, 0, "0 backups deleted");
-    assert!(state.lock().unwrap().last::<PruneBackupsRequest>().keep_running);
+    assert!(state.lock().last::<PruneBackupsRequest>().keep_running);
     let error_code = Code::NotFound as u32;
-    state.lock().unwrap().result = Some(TaskProgress { error_code, ..ended("failed", None) });
+    state.lock().result = Some(TaskProgress { error_code, ..ended("failed", None) });
     expect(&lab.bell("backup prune"), 3, "cannot prune the backups");
 }
 
@@ -37,16 +37,16 @@ fn ctrl_c_cancels_the_task_or_says_why_not() {
     let interrupted = || interrupt(start(lab.command("backup prune"), "task 7"));
     let mut cancelled = ended("failed", None);
     cancelled.task.as_mut().unwrap().cancelled = true;
-    state.lock().unwrap().progress = vec![Ok(begun())];
-    state.lock().unwrap().result = Some(cancelled);
+    state.lock().progress = vec![Ok(begun())];
+    state.lock().result = Some(cancelled);
     expect(&interrupted(), 1, "cancelled");
     // The two requests are `CancelTask` and `WatchTask`.
-    assert_eq!(state.lock().unwrap().requests::<TaskRequest>().len(), 2);
+    assert_eq!(state.lock().requests::<TaskRequest>().len(), 2);
     expect(&lab.bell("backup prune --timeout 2s"), 6, "timed out, which cancels it");
     expect(&lab.bell("task wait 7"), 1, "task 7 did not complete");
 
-    state.lock().unwrap().is_committed = true;
-    state.lock().unwrap().result = Some(ended("running", None));
+    state.lock().is_committed = true;
+    state.lock().result = Some(ended("running", None));
     let ran = interrupted();
     for text in ["task 7 continues", "too late", "bell task wait 7"] {
         expect(&ran, 6, text);
@@ -56,14 +56,14 @@ fn ctrl_c_cancels_the_task_or_says_why_not() {
 #[test]
 fn detached_work_is_picked_up_by_task_wait() {
     let (lab, state) = mock::serve();
-    state.lock().unwrap().progress = vec![Ok(BackupProgress { done: true, ..begun() })];
+    state.lock().progress = vec![Ok(BackupProgress { done: true, ..begun() })];
     let ran = lab.bell("backup prune --detach");
     expect(&ran, 0, "`bell task cancel 7`");
     assert_eq!(ran.stdout, "7\n");
-    assert!(state.lock().unwrap().last::<PruneBackupsRequest>().detach);
+    assert!(state.lock().last::<PruneBackupsRequest>().detach);
     assert_eq!(lab.bell("backup prune --detach -o json").json(), json!({ "task_id": 7 }));
 
-    state.lock().unwrap().result = Some(ended("done", Some(done(vec![Backup::default()]))));
+    state.lock().result = Some(ended("done", Some(done(vec![Backup::default()]))));
     expect(&lab.bell("task wait 7"), 0, "1 backup deleted");
     let json = lab.bell("task wait 7 -o json").json();
     assert!(json["task"]["operation"] == "prune" && json["result"]["backup_count"] == 1, "{json}");

@@ -38,11 +38,11 @@ impl Site {
     }
 
     fn contents(&self, name: &str) -> Vec<u8> {
-        self.state.lock().unwrap().volumes[name].1.clone()
+        self.state.lock().volumes[name].1.clone()
     }
 
     fn names(&self) -> Vec<String> {
-        self.state.lock().unwrap().volumes.keys().cloned().collect()
+        self.state.lock().volumes.keys().cloned().collect()
     }
 }
 
@@ -65,7 +65,7 @@ fn an_image_is_uploaded_without_its_zeros_listed_and_deleted() {
     site.expect("disk import sparse --format raw --name data --size 2M", 2, "cannot be shrunk");
     site.expect("disk import sparse --format raw --name data --size 8M", 0, "8 MiB");
     assert!(site.contents("data").starts_with(&sparse));
-    assert_eq!(site.state.lock().unwrap().uploaded_bytes, bytes.len() + 512);
+    assert_eq!(site.state.lock().uploaded_bytes, bytes.len() + 512);
     assert_eq!(site.expect("image list -o json", 0, "").json()[0]["source"], "cloud.qcow2");
     site.expect("image show debian", 0, "Source   cloud.qcow2");
     site.expect("image show data", 3, "bell image list");
@@ -79,17 +79,17 @@ fn an_interrupted_upload_continues_where_it_stopped() {
     let site = Site::new();
     let bytes = Vec::from_iter((0..4 << 20).map(|at| (at % 251) as u8 + 1));
     site.lab.file("big", &bytes);
-    site.state.lock().unwrap().interrupt_at = Some((1 << 20) + 4096);
+    site.state.lock().interrupt_at = Some((1 << 20) + 4096);
     site.expect("image import big --name big", 0, "retrying the upload");
     assert!(site.contents("big") == bytes);
-    assert_eq!(site.state.lock().unwrap().uploaded_bytes, bytes.len());
+    assert_eq!(site.state.lock().uploaded_bytes, bytes.len());
 }
 
 #[test]
 fn a_full_storage_stops_the_upload() {
     let site = Site::new();
     std::fs::write(site.lab.base.path().join("big"), vec![7; 32 << 20]).unwrap();
-    site.state.lock().unwrap().full_at = "big".into();
+    site.state.lock().full_at = "big".into();
     let refused = site.expect("image import big --name big", 1, "storage default is full");
     assert!(refused.stderr.contains("bell storage list") && site.names().is_empty());
 }
@@ -141,7 +141,7 @@ fn an_export_is_listed_with_its_vm_and_deleted() {
         expires_ms: 1_910_000_000_000,
         ..Default::default()
     };
-    site.state.lock().unwrap().add(export, vec![0; 512]);
+    site.state.lock().add(export, vec![0; 512]);
     site.expect("vm export --list", 0, "VM web");
     site.expect("vm export --list", 0, "2030-07-");
     site.expect("vm export --delete ova", 2, "bell vm export --delete ova --yes");
@@ -161,7 +161,7 @@ fn an_interrupted_download_continues_and_never_mixes_two_versions() {
         ("changed", b"\0xyz", false, 5),
         ("older", b"\0xyz", true, 5),
     ] {
-        let mut state = site.state.lock().unwrap();
+        let mut state = site.state.lock();
         let export = Volume { kind: "export".into(), name: name.into(), ..Default::default() };
         state.add(export, b"abcd".to_vec());
         state.interrupt_at = Some(2);
@@ -173,7 +173,7 @@ fn an_interrupted_download_continues_and_never_mixes_two_versions() {
         let line = format!("vm export --from {name} --to {}", to.display());
         site.expect(&line, 0, "retrying the download");
         assert_eq!(std::fs::read(&to).unwrap(), contents, "{name}");
-        assert_eq!(site.state.lock().unwrap().downloaded_bytes, downloaded_bytes, "{name}");
+        assert_eq!(site.state.lock().downloaded_bytes, downloaded_bytes, "{name}");
     }
 }
 

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::future::ready;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bellwether_proto::v1::*;
+use parking_lot::Mutex;
 use tonic::body::Body;
 use tonic::codegen::http;
 use tonic::server::Grpc;
@@ -52,7 +53,7 @@ async fn route(
     macro_rules! answer {
         ($kind:ident, $method:ident) => {{
             let handler = service_fn(move |request: Request<_>| {
-                ready(state.lock().unwrap().$method(request.into_inner()).map(Response::new))
+                ready(state.lock().$method(request.into_inner()).map(Response::new))
             });
             Grpc::new(ProstCodec::default()).$kind(handler, call).await
         }};
@@ -82,15 +83,15 @@ async fn upload(
     let mut frames = request.into_inner();
     let UploadHeader { kind, name, bytes, source, resume_key, offset, .. } =
         frames.message().await?.unwrap().header.unwrap();
-    if name == state.lock().unwrap().full_at {
+    if name == state.lock().full_at {
         return Err(Status::resource_exhausted("storage default is full"));
     }
-    let kept = state.lock().unwrap().interrupted.take();
+    let kept = state.lock().interrupted.take();
     let (mut contents, mut end) =
         (kept.map_or(vec![0; bytes as usize], |it| it.1), offset as usize);
     while let Some(frame) = frames.message().await? {
         let DataFrame { offset, data, last, .. } = frame.data.unwrap();
-        let mut state = state.lock().unwrap();
+        let mut state = state.lock();
         if last {
             return Ok(Response::new(
                 state.add(Volume { kind, name, source, ..Default::default() }, contents),

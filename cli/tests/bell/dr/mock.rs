@@ -3,9 +3,10 @@
 use std::any::Any;
 use std::collections::VecDeque;
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bellwether_proto::v1::*;
+use parking_lot::Mutex;
 use prost::Message;
 use tonic::body::Body;
 use tonic::codegen::http;
@@ -32,12 +33,12 @@ impl Mock {
     }
 
     pub fn reply(&self, reply: impl Any + Send) {
-        self.replies.lock().unwrap().push_back(Box::new(reply));
+        self.replies.lock().push_back(Box::new(reply));
     }
 
     /// Takes the recorded requests of type `T`, and discards all others.
     pub fn requests<T: 'static>(&self) -> Vec<T> {
-        let mut all = self.requests.lock().unwrap();
+        let mut all = self.requests.lock();
         all.drain(..).filter_map(|it| it.downcast::<T>().ok()).map(|it| *it).collect()
     }
 
@@ -70,8 +71,8 @@ impl Mock {
         R: Message + Send + 'static,
     {
         let handler = tower::service_fn(move |request: Request<Q>| {
-            self.requests.lock().unwrap().push_back(Box::new(request.into_inner()));
-            let reply = self.replies.lock().unwrap().pop_front().unwrap();
+            self.requests.lock().push_back(Box::new(request.into_inner()));
+            let reply = self.replies.lock().pop_front().unwrap();
             let replies = tokio_stream::once(Ok::<R, Status>(*reply.downcast::<R>().unwrap()));
             std::future::ready(Ok::<_, Status>(Response::new(replies)))
         });

@@ -59,7 +59,7 @@ fn steps(id: u64) -> Vec<Task> {
 impl MockAdmin {
     /// Records the call, and applies the server's configured behaviour before any reply.
     async fn enter(&self, call: impl Into<String>) -> Result<(), Status> {
-        self.calls.lock().unwrap().push(call.into());
+        self.calls.lock().push(call.into());
         match self.behaviour {
             Behaviour::Serve
             | Behaviour::ServeAll
@@ -80,15 +80,14 @@ impl MockAdmin {
 
     /// How many node queries the mock has received since the last drain request, or 0 if there was no drain.
     fn looks_since_drain(&self) -> usize {
-        let calls = self.calls.lock().unwrap();
+        let calls = self.calls.lock();
         let drained = calls.iter().rposition(|call| call.starts_with("drain "));
         drained.map_or(0, |at| calls[at + 1..].iter().filter(|c| c.starts_with("node ")).count())
     }
 
     async fn work(&self, call: &str, name: &str, task: u64) -> Answer<VmReply> {
         // This VM is renamed after the first call about it.
-        if name == "renamed" && self.calls.lock().unwrap().iter().any(|it| it.ends_with(" renamed"))
-        {
+        if name == "renamed" && self.calls.lock().iter().any(|it| it.ends_with(" renamed")) {
             return Err(Status::not_found("there is no VM renamed"));
         }
         let name = name.trim_start_matches("id-of-");

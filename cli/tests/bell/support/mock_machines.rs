@@ -1,11 +1,12 @@
 //! The mock `Machines` service, and the calls of `Storages` and `Networks` that `bell vm` uses.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bellwether_proto::v1::machines_server::Machines;
 use bellwether_proto::v1::networks_server::Networks;
 use bellwether_proto::v1::storages_server::Storages;
 use bellwether_proto::v1::*;
+use parking_lot::Mutex;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::Calls;
@@ -31,7 +32,7 @@ fn volume(name: &str, users: &[&str]) -> Volume {
 
 impl MockMachines {
     fn answer<T>(&self, call: String, reply: T) -> Answer<T> {
-        self.calls.lock().unwrap().push(call);
+        self.calls.lock().push(call);
         Ok(Response::new(reply))
     }
 
@@ -68,7 +69,7 @@ impl Machines for MockMachines {
     async fn provision_vm(&self, request: Request<ProvisionRequest>) -> Answer<Work> {
         let request = request.into_inner();
         let name = request.vm.clone().unwrap().spec.unwrap().name;
-        self.provisioned.lock().unwrap().push(request);
+        self.provisioned.lock().push(request);
         self.work(format!("provision {name}"), &name)
     }
     type CloneVmStream = Work;
@@ -79,7 +80,7 @@ impl Machines for MockMachines {
     /// Returns two pages, in reverse order of the IDs. From the third listing on, `web-1` is reported as stopped.
     async fn find_vms(&self, request: Request<FindVmsRequest>) -> Answer<FindVmsReply> {
         let FindVmsRequest { tags, node, state, page_token, .. } = request.into_inner();
-        let pages = self.calls.lock().unwrap().iter().filter(|it| it.starts_with("find")).count();
+        let pages = self.calls.lock().iter().filter(|it| it.starts_with("find")).count();
         let (vms, next) = match page_token.as_str() {
             _ if tags == ["none"] => (vec![], ""),
             "" => (vec![vm("web-1", if pages < 4 { "running" } else { "stopped" }, "n1")], "2"),
@@ -186,9 +187,7 @@ impl Networks for MockMachines {
             ..Default::default()
         };
         let mut networks = vec![network("lan", "br0", 7)];
-        networks.extend(
-            self.provisioned.lock().unwrap().is_empty().then(|| network("default", "bwbr1", 0)),
-        );
+        networks.extend(self.provisioned.lock().is_empty().then(|| network("default", "bwbr1", 0)));
         self.answer("networks".into(), ListNetworksReply { networks })
     }
     async fn create_network(&self, _: Request<CreateNetworkRequest>) -> Answer<Network> {

@@ -5,7 +5,7 @@ use std::io::Write;
 use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bellwether_member::{InitOptions, InitReport, Ports, init_cluster};
 use bellwether_pki::{
@@ -17,6 +17,7 @@ use bellwether_proto::v1::machines_server::MachinesServer;
 use bellwether_proto::v1::networks_server::NetworksServer;
 use bellwether_proto::v1::storages_server::StoragesServer;
 use bellwether_test_support::port::ReservedPort;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tonic::Status;
 use tonic::body::Body;
@@ -55,7 +56,7 @@ pub type Calls = Arc<Mutex<Vec<String>>>;
 
 /// Takes the recorded calls, omitting those that only read a VM or a task.
 pub fn take_requests(calls: &Calls) -> Vec<String> {
-    let mut all = std::mem::take(&mut *calls.lock().unwrap());
+    let mut all = std::mem::take(&mut *calls.lock());
     all.retain(|call| !call.starts_with("get ") && !call.starts_with("watch "));
     all
 }
