@@ -7,7 +7,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use bellwether_jail::{Cpu, Group, Groups, Limits};
+use bellwether_jail::{Cpu, Group, Groups, Limits, NoGroups};
 use bellwether_proto::v1;
 use bellwether_types::vm::Spec;
 use bellwether_types::{BootId, capability};
@@ -29,7 +29,7 @@ pub enum Jail {
     /// VMMs are not jailed, for this reason.
     Off(String),
     /// VMMs are jailed. The value is their cgroups, or the reason why there are none.
-    On(Result<Groups, String>),
+    On(Result<Groups, NoGroups>),
 }
 
 impl Jail {

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow, ensure};
-use bellwether_jail::Groups;
+use bellwether_jail::{Groups, NoGroups};
 use bellwether_luks::DiskKey;
 use bellwether_types::encryption::KeyId;
 use tokio::runtime::Runtime;
@@ -44,7 +44,8 @@ impl Host {
             fs::create_dir(storage.0.join(directory))?;
         }
         let in_memory = Path::new("/dev/shm");
-        let warn = |reason: &String| eprintln!("warning: the VMM runs without a cgroup: {reason}");
+        let warn =
+            |reason: &NoGroups| eprintln!("warning: the VMM runs without a cgroup: {reason}");
         Ok(Self {
             agent: built(&programs.join("bellwether-agent"))?,
             vmm: built(&programs.join("bellwether-vmm"))?,

@@ -187,7 +187,8 @@ async fn maintenance_host(
     let failed = wanted.failed.as_ref();
     let is_done = |it: &Maintenance| it.host() == Some(node.id) && it.step == HostStep::Return;
     let only_returns = wanted.is_resumed && failed.is_some_and(is_done);
-    let obstacles = [offered.clone().err(), quorum.err(), drain.obstacle];
+    let quorum_risk = quorum.err().map(|risk| risk.to_string());
+    let obstacles = [offered.clone().err(), quorum_risk, drain.obstacle];
     v1::MaintenanceHost {
         node: node.name.clone(),
         leader: wanted.controllers.leads(node.id),

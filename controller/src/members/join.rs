@@ -92,7 +92,7 @@ impl Join for JoinApi {
             .map_err(|_| Error::denied("the join token does not belong to this cluster"))?;
         let role = member_role(&message.role)?;
         self.require_leader().await?;
-        check_name(&message.name).map_err(Error::invalid)?;
+        check_name(&message.name).map_err(|error| Error::invalid(error.to_string()))?;
         // Hold this lock until the commit, so that neither the cluster version nor the join token changes after the
         // checks below.
         let _turn = self.controller.version_turn.lock().await;

@@ -82,7 +82,7 @@ impl<'a> Protections<'a> {
         if status.is_ready()
             && let Some(Err(why)) = on_ceph.map(|it| state.check_ceph_survives(it))
         {
-            return Status::NotReady(why);
+            return Status::NotReady(why.to_string());
         }
         match status {
             Status::Ready(_) if !survey.is_tested_since(vm.id, self.tests.since_ms) => {

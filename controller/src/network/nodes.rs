@@ -217,10 +217,10 @@ pub fn check_last_status(
     state: &State,
     node: NodeId,
     vm: &Vm,
-) -> Result<(), String> {
+) -> Result<(), Unfiltered> {
     let known = controller.inventory.lock();
     let Some(status) = known.networks.get(&node) else { return Ok(()) };
-    check_filtered(state, vm, status).map_err(|error| error.to_string())
+    check_filtered(state, vm, status)
 }
 
 fn check_filtered(state: &State, vm: &Vm, status: &v1::NetworkStatus) -> Result<(), Unfiltered> {

@@ -122,10 +122,13 @@ impl Import<'_> {
         if request.format.is_empty() {
             request.format = "auto".into();
         } else if request.format != "auto" {
-            request.format.parse::<Format>().map_err(Error::invalid)?;
+            request.format.parse::<Format>().map_err(|error| Error::invalid(error.to_string()))?;
         }
         if !request.checksum.is_empty() {
-            request.checksum.parse::<Checksum>().map_err(Error::invalid)?;
+            request
+                .checksum
+                .parse::<Checksum>()
+                .map_err(|error| Error::invalid(error.to_string()))?;
         }
         match product {
             Product::Vm => {

@@ -185,7 +185,7 @@ pub async fn test_start(controller: &Controller, node: NodeId, vm: &Vm) -> Probe
             return ProbeResult::Unanswered("it is not online".into());
         };
         if let Err(problem) = nodes::check_last_status(controller, &state, node.id, vm) {
-            return ProbeResult::Failed(problem);
+            return ProbeResult::Failed(problem.to_string());
         }
         // A mount of a full Ceph can still report free space.
         if let Some(why) = state.full_ceph(vm) {

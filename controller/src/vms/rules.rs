@@ -246,7 +246,7 @@ fn vms_named<C: FromIterator<VmId>>(
 /// Before creating a VM that is to start at once, checks that it would be admitted. The start checks again, and
 /// only that check is authoritative.
 pub fn admit(controller: &Controller, vm: &Vm) -> Result<(), Error> {
-    planner::admit(&controller.state(), vm).map_err(Error::refused)
+    planner::admit(&controller.state(), vm).map_err(|why| Error::refused(why.to_string()))
 }
 
 #[cfg(test)]

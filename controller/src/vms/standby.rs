@@ -45,9 +45,16 @@ pub fn checked_setting(vm: &Vm, word: &str) -> Result<Option<FaultTolerance>, Er
 pub fn why_blocked(controller: &Controller, state: &State, vm: &Vm) -> Option<String> {
     let runner = vm.place.runner()?;
     let host = Host::of(state, &controller.observed(), &controller.timing, runner.node);
-    let on_ceph = || state.uses_ceph(vm).then(|| state.check_ceph_survives(runner.node).err())?;
-    let unfiltered =
-        || check_last_status(controller, state, vm.standby.as_ref()?.vmm.node, vm).err();
+    let on_ceph = || {
+        if !state.uses_ceph(vm) {
+            return None;
+        }
+        state.check_ceph_survives(runner.node).err().map(|risk| risk.to_string())
+    };
+    let unfiltered = || {
+        let node = vm.standby.as_ref()?.vmm.node;
+        check_last_status(controller, state, node, vm).err().map(|error| error.to_string())
+    };
     readiness::obstacle(state, vm, runner, host, controller.clock.now_ms())
         .or_else(|| readiness::disk_failure(vm))
         .or_else(on_ceph)
@@ -95,7 +102,7 @@ async fn plan_standby(
     };
     let (node, why) = match choice {
         Ok((node, why)) => (state.node_name(node), why),
-        Err(why) => (String::new(), why),
+        Err(why) => (String::new(), why.to_string()),
     };
     let cost = rate.map(|bytes_per_s| {
         let standby::Cost { link_bytes_per_s, latency_us, slowdown_percent } =

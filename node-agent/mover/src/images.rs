@@ -181,7 +181,9 @@ pub fn export(export: &v1::ExportJob, link: &Link) -> Result<v1::BackupProgress>
         let mut ova = Export::new(job, (&export.appliance.clone().unwrap_or_default()).into())?;
         for (number, v1::ExportedDisk { file, format }) in (1..).zip(&export.disks) {
             let path = file.as_ref().map_or("", |it| &it.path);
-            let format = format.parse().map_err(Status::invalid_argument)?;
+            let format = format
+                .parse::<Format>()
+                .map_err(|error| Status::invalid_argument(error.to_string()))?;
             ova.add_disk(
                 job,
                 read_locked(job, Path::new(path), format!("disk {number}"))?,
@@ -244,8 +246,12 @@ fn full() -> Failure {
     ))
 }
 
-fn parse_unless<T: std::str::FromStr<Err = String>>(text: &str, none: &str) -> Result<Option<T>> {
-    Ok((text != none).then(|| text.parse()).transpose().map_err(Status::invalid_argument)?)
+fn parse_unless<T: std::str::FromStr<Err: ToString>>(text: &str, none: &str) -> Result<Option<T>> {
+    if text == none {
+        return Ok(None);
+    }
+    let parsed = text.parse::<T>().map_err(|error| Status::invalid_argument(error.to_string()))?;
+    Ok(Some(parsed))
 }
 
 /// Every error except a full storage becomes INVALID_ARGUMENT, which the leader does not retry.

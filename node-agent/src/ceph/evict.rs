@@ -131,7 +131,7 @@ impl Ceph {
         let managed = self.managed.as_ref().filter(|_| self.managed_conf().is_some());
         let Some((managed, watch)) = managed.zip(request.watch.as_ref()) else { return Ok(None) };
         let evicted = managed.evict_if_gone(watch, &request.clients).await;
-        evicted.map_err(|error| Status::unavailable(error.0))
+        evicted.map_err(|error| Status::unavailable(error.to_string()))
     }
 
     /// Checks that this node can carry out the eviction.

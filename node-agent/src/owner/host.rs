@@ -19,6 +19,7 @@ use super::{Command, Details, Devices, Reply, files, grants, process, receive, t
 use crate::node::Node;
 use crate::process::Process;
 use crate::recovery::hardware;
+use crate::runtime_dir::RuntimeError;
 use crate::vmm::{CallError, Cancellation, LastRelease, Vmm, bounded};
 use crate::{launch, storage, wire};
 
@@ -80,6 +81,7 @@ impl VmHost {
 }
 
 impl Host for VmHost {
+    type SaveError = RuntimeError;
     type Command = Command;
     type Reply = Reply;
 
@@ -99,13 +101,13 @@ impl Host for VmHost {
         self.node.allow(usual)
     }
 
-    async fn save_floor(&self, durable: &Durable) -> Result<(), String> {
-        self.node.runtime.save_floor(self.vm, durable).map_err(|error| error.to_string())
+    async fn save_floor(&self, durable: &Durable) -> Result<(), RuntimeError> {
+        self.node.runtime.save_floor(self.vm, durable)
     }
 
-    fn save_record(&mut self, current: &Incarnation) -> Result<(), String> {
+    fn save_record(&mut self, current: &Incarnation) -> Result<(), RuntimeError> {
         let Some(body) = &mut self.body else { return Ok(()) };
-        body.save_record(current).map_err(|error| error.to_string())
+        body.save_record(current)
     }
 
     fn loaded_file(&self) -> Option<&Path> {

@@ -51,6 +51,8 @@ pub enum Witnessed<'a> {
 ///
 /// A call to the VMM times out after `at_most`, and is cancelled if a release of its command's epoch arrives.
 pub trait Host {
+    /// Why the floor or the VMM's record could not be written.
+    type SaveError: std::error::Error;
     type Command: Command;
     type Reply;
 
@@ -64,9 +66,9 @@ pub trait Host {
     fn witness(&self, _event: Witnessed<'_>) {}
 
     /// Makes the released epochs durable.
-    async fn save_floor(&self, durable: &Durable) -> Result<(), String>;
+    async fn save_floor(&self, durable: &Durable) -> Result<(), Self::SaveError>;
     /// Writes the VMM's record for a later agent, if it has changed.
-    fn save_record(&mut self, current: &Incarnation) -> Result<(), String>;
+    fn save_record(&mut self, current: &Incarnation) -> Result<(), Self::SaveError>;
     /// The state file from which the guest is restored. [`Self::save_record`] stores this path in the VMM's record.
     fn loaded_file(&self) -> Option<&Path>;
     fn set_loaded_file(&mut self, path: &Path);

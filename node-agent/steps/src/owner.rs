@@ -186,7 +186,7 @@ impl<H: Host> Owner<H> {
         Some(observation)
     }
 
-    pub(crate) fn save_record(&mut self) -> Result<(), String> {
+    pub(crate) fn save_record(&mut self) -> Result<(), H::SaveError> {
         let Some(current) = self.machine.current() else { return Ok(()) };
         self.host.save_record(current).inspect_err(|error| {
             tracing::error!(vm_id = %self.vm, %error, "cannot write the incarnation record");

@@ -131,7 +131,17 @@ impl VmHost {
     }
 }
 
+/// A file of the runtime directory that could not be written.
+#[derive(Debug, thiserror::Error)]
+pub enum Unwritable {
+    #[error("the floor cannot be written")]
+    Floor,
+    #[error("the record cannot be written")]
+    Record,
+}
+
 impl Host for VmHost {
+    type SaveError = Unwritable;
     type Command = AgentCommand;
     type Reply = CommandReply;
 
@@ -183,15 +193,15 @@ impl Host for VmHost {
         }
     }
 
-    async fn save_floor(&self, durable: &Durable) -> Result<(), String> {
-        self.agent.sync().await.map_err(|()| "the floor cannot be written")?;
+    async fn save_floor(&self, durable: &Durable) -> Result<(), Unwritable> {
+        self.agent.sync().await.map_err(|()| Unwritable::Floor)?;
         self.agent.world.runtime(self.agent.node, |runtime| {
             runtime.floors.insert(self.vm, durable.clone());
         });
         Ok(())
     }
 
-    fn save_record(&mut self, current: &Incarnation) -> Result<(), String> {
+    fn save_record(&mut self, current: &Incarnation) -> Result<(), Unwritable> {
         let Some(body) = &mut self.body else { return Ok(()) };
         let record = Record {
             epoch: current.epoch,
@@ -215,7 +225,7 @@ impl Host for VmHost {
             !runtime.full
         });
         if !written {
-            return Err("the record cannot be written".into());
+            return Err(Unwritable::Record);
         }
         body.record = record;
         Ok(())

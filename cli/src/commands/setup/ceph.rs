@@ -18,7 +18,7 @@ use crate::commands::{ceph, storage};
 use crate::exit::{Exit, Failure};
 
 fn refused(error: Error) -> Failure {
-    Failure::new(Exit::Conflict, error.0)
+    Failure::new(Exit::Conflict, error.to_string())
 }
 
 fn mount_point(layout: &Layout) -> PathBuf {
@@ -129,8 +129,11 @@ pub async fn add_disks(run: &mut Run<'_>, args: &HostArgs) -> Result<(), Failure
             .and_then(|it| dir.reserve(&it, may_erase(args, name)))
             .map_err(refused)?;
         run.wait(Agent, async || {
-            let is_done =
-                dir.disks().map_err(|it| it.0)?.iter().any(|it| it.uuid == uuid && it.id.is_some());
+            let is_done = dir
+                .disks()
+                .map_err(|it| it.to_string())?
+                .iter()
+                .any(|it| it.uuid == uuid && it.id.is_some());
             is_done
                 .then_some(())
                 .ok_or_else(|| format!("{name} is not formatted; see `bell storage ceph status`"))

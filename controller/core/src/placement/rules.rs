@@ -257,7 +257,7 @@ impl State {
         }
         match request.kind {
             TaskKind::Start | TaskKind::Restore if is_by_operator => {
-                planner::admit(self, vm).map_err(Rejection::conflict)
+                planner::admit(self, vm).map_err(|why| Rejection::conflict(why.to_string()))
             }
             TaskKind::Discard => self.check_checkpoints(request),
             TaskKind::Delete => {

@@ -30,7 +30,7 @@ use crate::state::{Desired, Liveness, Node, Place, Runner, State, Vm};
 use crate::tasks::task::{Attempt, TaskKind};
 use crate::vm::hardware::{HardwareChange, changed};
 
-pub use self::plan::{Cost, choose, estimate};
+pub use self::plan::{Cost, NoStandby, choose, estimate};
 
 /// How long a failover waits for a standby whose node has become unreachable. A boot elsewhere cannot be undone.
 const NODE_AWAITED_MS: u64 = 5_000;

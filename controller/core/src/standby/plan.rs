@@ -7,10 +7,12 @@ use bellwether_types::backoff::Backoff;
 use bellwether_types::{NodeId, SyncState, VmmReason};
 
 use super::{FaultTolerance, Standby, Unprotected, is_supported, obstacle, room};
-use crate::command::Change;
+use crate::command::{Change, Rejection};
 use crate::config::Timing;
 use crate::observe::Observed;
-use crate::placement::planner::{Choice, PlacementRequest, Planner, check_reserve_for_standby};
+use crate::placement::planner::{
+    Choice, NoNode, PlacementRequest, Planner, ReserveError, check_reserve_for_standby,
+};
 use crate::reconcile::is_lost;
 use crate::state::{Desired, State, Vm};
 use crate::tasks::actor::Actor;
@@ -54,7 +56,8 @@ pub(crate) fn changes(
         if !is_due(state, vm, now) || *copying >= timing.drain_parallel {
             return None;
         }
-        if let Err(why) = choose(state, vm) {
+        if let Err(error) = choose(state, vm) {
+            let why = error.to_string();
             let known = vm.unprotected.as_ref().filter(|it| it.has_failed);
             let is_known =
                 known.is_some_and(|it| it.why == why || now.abs_diff(it.at) < REASON_KEPT_MS);
@@ -86,24 +89,45 @@ fn is_due(state: &State, vm: &Vm, now: u64) -> bool {
     has_waited && has_settled_disks && is_idle && !state.is_shut_down()
 }
 
+/// Why a VM can have no standby.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum NoStandby {
+    /// Something in the VM's configuration rules out fault tolerance.
+    #[error("{0}")]
+    Unsupported(&'static str),
+    #[error(transparent)]
+    Quota(Rejection),
+    #[error("the VM is not running; a node is chosen when it starts")]
+    NotRunning,
+    #[error("the release on {node} lacks fault tolerance; upgrade it")]
+    OldRelease { node: String },
+    #[error("{}", .0.why())]
+    NoNode(Box<NoNode>),
+    #[error(transparent)]
+    Reserve(#[from] ReserveError),
+}
+
 /// The node for a new standby of a running VM, or why it can have none.
-pub fn choose(state: &State, vm: &Vm) -> Result<Choice, String> {
-    obstacle(vm).map_or(Ok(()), Err)?;
+pub fn choose(state: &State, vm: &Vm) -> Result<Choice, NoStandby> {
+    if let Some(obstacle) = obstacle(vm) {
+        return Err(NoStandby::Unsupported(obstacle));
+    }
     if !vm.profile.fault_tolerance.is_on() {
         let mut protected = vm.clone();
         protected.profile.fault_tolerance = FaultTolerance::SlowDown;
-        state.check_vm_quota(&protected).map_err(|refusal| refusal.text)?;
+        state.check_vm_quota(&protected).map_err(NoStandby::Quota)?;
     }
     let home = vm.runs_on().and_then(|id| state.nodes.get(&id));
-    let home = home.ok_or("the VM is not running; a node is chosen when it starts")?;
+    let home = home.ok_or(NoStandby::NotRunning)?;
     if !is_supported(home) {
-        return Err(format!("the release on {} lacks fault tolerance; upgrade it", home.name));
+        return Err(NoStandby::OldRelease { node: home.name.clone() });
     }
     let (tried, leaving) = (BTreeSet::new(), Some(home.id));
     let request = PlacementRequest { vm, wanted: None, tried: &tried, leaving, task: None };
     let choice = Planner::new(state).choose_for(&request, Some(TaskKind::Protect));
-    let choice = choice.map_err(|none| none.why())?;
-    check_reserve_for_standby(state, vm, choice.node).map(|()| choice)
+    let choice = choice.map_err(|none| NoStandby::NoNode(Box::new(none)))?;
+    check_reserve_for_standby(state, vm, choice.node)?;
+    Ok(choice)
 }
 
 pub(super) struct Loss {

@@ -113,7 +113,8 @@ impl Cluster {
     }
 
     fn refusal(&self, removal: &Removal) -> String {
-        removal.check(&self.model.state, &Reports::new(), &self.seen).err().unwrap_or_default()
+        let checked = removal.check(&self.model.state, &Reports::new(), &self.seen);
+        checked.err().map(|refusal| refusal.to_string()).unwrap_or_default()
     }
 }
 

@@ -1,9 +1,9 @@
 //! Validates the path of a runner's state file. An agent returns the path in its reply to a seal, and every node that
 //! loads the file opens it, so it is checked rather than trusted.
 
-use std::path::{Component, Path};
+use std::path::{Component, Path, PathBuf};
 
-use bellwether_types::{Epoch, Handover, StateFileRef, VmId};
+use bellwether_types::{Epoch, Handover, NodeId, StateFileRef, VmId};
 
 use crate::state::Runner;
 
@@ -25,9 +25,28 @@ fn name(vm: VmId, epoch: Epoch, generation: u64) -> String {
     format!("{vm}.{epoch}.{generation}.state")
 }
 
+/// A runner has reported a sealed file that cannot be its own.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error(
+    "node {node} sealed epoch {epoch} into the unexpected file {path}; a state file of epoch {runner_epoch} must be \
+     {expected_prefix}<number>.state"
+)]
+pub struct UnexpectedFile {
+    node: NodeId,
+    epoch: Epoch,
+    path: PathBuf,
+    runner_epoch: Epoch,
+    expected_prefix: PathBuf,
+}
+
 /// Checks that the path of a runner's sealed file is `<storage>/state/<vm>.<epoch>.<n>.state`. State that was sent over
 /// the network has the same name with another extension.
-pub fn check(storage: &Path, vm: VmId, runner: &Runner, file: &StateFileRef) -> Result<(), String> {
+pub fn check(
+    storage: &Path,
+    vm: VmId,
+    runner: &Runner,
+    file: &StateFileRef,
+) -> Result<(), UnexpectedFile> {
     let prefix = format!("{vm}.{}.", runner.epoch);
     let is_number = |text: &str| text.parse::<u64>().is_ok_and(|n| n.to_string() == text);
     let name = file.path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
@@ -43,21 +62,19 @@ pub fn check(storage: &Path, vm: VmId, runner: &Runner, file: &StateFileRef) -> 
     if file.epoch == runner.epoch && plain && there && number.is_some_and(is_number) {
         Ok(())
     } else {
-        Err(format!(
-            "node {} sealed epoch {} into the unexpected file {}; a state file of epoch {} must be \
-             {}/{prefix}<number>.state",
-            runner.node,
-            file.epoch,
-            file.path.display(),
-            runner.epoch,
-            expected.display()
-        ))
+        Err(UnexpectedFile {
+            node: runner.node,
+            epoch: file.epoch,
+            path: file.path.clone(),
+            runner_epoch: runner.epoch,
+            expected_prefix: expected.join(prefix),
+        })
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use bellwether_types::{BootId, NodeId};
+    use bellwether_types::BootId;
     use uuid::Uuid;
 
     use super::*;
@@ -87,7 +104,7 @@ mod tests {
             (format!("state/{vm}.3.1.state"), 3),
             ("/etc/shadow".to_owned(), 3),
         ] {
-            let refused = checked(path.clone(), epoch).unwrap_err();
+            let refused = checked(path.clone(), epoch).unwrap_err().to_string();
             assert!(refused.contains(&path) && refused.contains("/s/state/"), "{refused}");
         }
     }

@@ -75,7 +75,7 @@ fn identity(controller: &Controller, chosen: &[String]) -> Result<v1::SiteIdenti
 fn read_site(identity: v1::SiteIdentity, name: &str, quota_bytes: u64) -> Result<Site, Error> {
     let malformed = || Error::invalid("the identity of the site is malformed");
     let name = if name.is_empty() { identity.name } else { name.to_owned() };
-    check_name(&name).map_err(Error::invalid)?;
+    check_name(&name).map_err(|error| Error::invalid(error.to_string()))?;
     check_site_addresses(&identity.addresses).map_err(Error::invalid)?;
     if !(1..=PUBLIC_KEY_LEN_MAX).contains(&identity.public_key.len()) {
         return Err(malformed());
@@ -126,7 +126,7 @@ pub async fn invite(
         return Err(Error::invalid("a site token can be valid for at most 7 days"));
     }
     if !name.is_empty() {
-        check_name(&name).map_err(Error::invalid)?;
+        check_name(&name).map_err(|error| Error::invalid(error.to_string()))?;
     }
     ensure_key(controller).await?;
     let token = SiteToken {
@@ -157,7 +157,7 @@ pub async fn pair(
 ) -> Result<ClusterId, Error> {
     let (name, token) = (&request.name, request.token.parse::<SiteToken>());
     let token = token.map_err(|error| Error::invalid(error.to_string()))?;
-    check_name(name).map_err(Error::invalid)?;
+    check_name(name).map_err(|error| Error::invalid(error.to_string()))?;
     if token.cluster == controller.member.cluster_id {
         return Err(Error::invalid(
             "this token was made by this cluster; run `bell site pair` at the other site",

@@ -147,7 +147,8 @@ impl Commands {
             .ok_or_else(|| Failure::Unknown("the agent's reply names no state file".into()))?;
         let file = StateFileRef::try_from(file).map_err(|error| refused(error.to_string()))?;
         let checked = state_file::check(Path::new(&self.storage), self.task.vm, source, &file);
-        checked.map_err(|error| Failure::Refused { error, retry: Retry::Never })?;
+        checked
+            .map_err(|error| Failure::Refused { error: error.to_string(), retry: Retry::Never })?;
         let timings = reply.timings.unwrap_or_default();
         let mut measures = Measures::from([
             ("stop_us".into(), timings.stop_us),

@@ -387,7 +387,9 @@ async fn check_removal(
     if task.value(CHECKED).is_none() {
         let (seen, reports) =
             (Monitors::read(controller).await?.1, Latest::of(controller).host_reports());
-        removal.check(&controller.state(), &reports, &seen).map_err(Error::refused)?;
+        removal
+            .check(&controller.state(), &reports, &seen)
+            .map_err(|why| Error::refused(why.to_string()))?;
     }
     task.once(CHECKED, ()).await
 }

@@ -28,7 +28,7 @@ impl FromStr for ControllerAddress {
     fn from_str(text: &str) -> Result<Self, String> {
         let bad = || format!("`{}` is not NAME=IP or NAME=IP:PORT", excerpt(text));
         let (name, place) = text.split_once('=').ok_or_else(bad)?;
-        check_name(name)?;
+        check_name(name).map_err(|error| error.to_string())?;
         let (address, api_port) = match place.parse::<SocketAddr>() {
             Ok(socket) if socket.port() != 0 => (socket.ip(), Some(socket.port())),
             _ => (place.parse().map_err(|_| bad())?, None),

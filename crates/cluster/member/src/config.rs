@@ -154,7 +154,7 @@ impl MemberConfig {
             return Some("id is 0; members are numbered from 1".into());
         }
         if let Err(reason) = check_name(&self.name) {
-            return Some(reason);
+            return Some(reason.to_string());
         }
         if !self.storage.is_absolute() {
             let storage = excerpt(&self.storage.to_string_lossy());
@@ -190,8 +190,25 @@ pub fn open_member(data_dir: &Path) -> Result<(MemberConfig, IdentityFiles), Mem
     Ok((config, files))
 }
 
+/// A name that [`check_name`] refuses.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error(
+    "the name `{}` is invalid; use 1 to {NAME_LEN_MAX} letters, digits and hyphens, starting with a letter or digit, \
+     not digits alone",
+    excerpt(.name)
+)]
+pub struct InvalidName {
+    name: String,
+}
+
+impl From<InvalidName> for MemberError {
+    fn from(error: InvalidName) -> Self {
+        Self::Refused(error.to_string())
+    }
+}
+
 /// Checks the name of a host or a cluster, which becomes part of certificates and file names.
-pub fn check_name(name: &str) -> Result<(), String> {
+pub fn check_name(name: &str) -> Result<(), InvalidName> {
     let mut chars = name.chars();
     let good = name.len() <= NAME_LEN_MAX
         && chars.next().is_some_and(|c| c.is_ascii_alphanumeric())
@@ -201,11 +218,7 @@ pub fn check_name(name: &str) -> Result<(), String> {
         Ok(())
     } else {
         // A name of digits only would be taken for a node's number.
-        Err(format!(
-            "the name `{}` is invalid; use 1 to {NAME_LEN_MAX} letters, digits and hyphens, \
-             starting with a letter or digit, not digits alone",
-            excerpt(name)
-        ))
+        Err(InvalidName { name: name.to_owned() })
     }
 }
 
@@ -218,7 +231,7 @@ pub(crate) fn address_problem(address: IpAddr) -> Option<String> {
 
 /// Checks this host's name, address and ports, before anything is created.
 pub fn check_place(name: &str, address: IpAddr, ports: &Ports) -> Result<(), MemberError> {
-    check_name(name).map_err(MemberError::Refused)?;
+    check_name(name)?;
     let problem = address_problem(address).or_else(|| ports.problem());
     match problem.or_else(|| missing_here(address)) {
         Some(reason) => Err(MemberError::Refused(reason)),

@@ -66,8 +66,8 @@ pub fn init_cluster(options: InitOptions) -> Result<InitReport, MemberError> {
     let data_dir = absolute(&options.data_dir)?;
     let context_dir = absolute(&options.context_dir)?;
     check_place(&options.name, options.address, &options.ports)?;
-    check_name(&options.cluster_name).map_err(MemberError::Refused)?;
-    check_name(&options.admin_name).map_err(MemberError::Refused)?;
+    check_name(&options.cluster_name)?;
+    check_name(&options.admin_name)?;
     check_storage(&options.storage)?;
     check_data_dir_free(&data_dir)?;
     check_unowned(&options.storage)?;
@@ -106,7 +106,7 @@ pub fn init_cluster(options: InitOptions) -> Result<InitReport, MemberError> {
 
 /// Makes an identity for another administrator, in a directory that is empty or not there yet.
 pub fn make_admin(ca: &Ca, name: &str, dir: &Path) -> Result<(), MemberError> {
-    check_name(name).map_err(MemberError::Refused)?;
+    check_name(name)?;
     let staged = StagedDir::new(&absolute(dir)?)?;
     save_identity(staged.path(), ca, Role::Admin, 0, name)?;
     staged.publish()

@@ -36,7 +36,7 @@ pub use address::ControllerAddress;
 pub use bellwether_types::{MemberRole, Ports};
 pub use call::{CallFailure, LEADER_WAIT_MAX, not_started, reason_of};
 pub use config::{
-    KnownController, MEMBER_FILE, MemberConfig, check_name, check_place, open_member,
+    InvalidName, KnownController, MEMBER_FILE, MemberConfig, check_name, check_place, open_member,
 };
 pub use error::MemberError;
 pub use files::{check_data_dir_free, create_private_dir, write_atomic};

@@ -5,7 +5,6 @@ use std::io::ErrorKind;
 use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use bellwether_types::size::describe;
 use rustix::fs::{OFlags, major, minor};
 use uuid::Uuid;
 
@@ -48,9 +47,9 @@ impl Device {
         let found = fs::metadata(path)
             .ok()
             .filter(|it| path.is_absolute() && it.file_type().is_block_device());
-        let number = found.map(|it| it.rdev()).ok_or_else(|| {
-            Error(format!("{} is not a block device; `lsblk --paths` lists them", path.display()))
-        })?;
+        let number = found
+            .map(|it| it.rdev())
+            .ok_or_else(|| Error::NotBlockDevice { path: path.to_owned() })?;
         let sysfs = format!("/sys/dev/block/{}:{}", major(number), minor(number));
         Ok(Self {
             path: fs::canonicalize(path).context("find", path)?,
@@ -100,25 +99,20 @@ impl Device {
     fn open_exclusively(&self, writes: bool) -> Result<File> {
         let exclusive = OFlags::EXCL.bits().cast_signed();
         match File::options().read(true).write(writes).custom_flags(exclusive).open(&self.path) {
-            Err(error) if error.kind() == ErrorKind::ResourceBusy => Err(Error(format!(
-                "{} is in use: it is mounted, or belongs to swap, LVM, RAID or an OSD; choose another device",
-                self.path.display()
-            ))),
+            Err(error) if error.kind() == ErrorKind::ResourceBusy => {
+                Err(Error::DeviceInUse { path: self.path.clone() })
+            }
             opened => opened.context("open", &self.path),
         }
     }
 
     /// Refuses a device that cannot become an OSD even if it is erased.
     pub fn check_usable(&self) -> Result<()> {
-        let path = self.path.display();
         if self.bytes() < BYTES_MIN {
-            let (has, needs) = (describe(self.bytes()), describe(BYTES_MIN));
-            return Err(Error(format!(
-                "{path} has only {has}; choose a device of at least {needs}"
-            )));
+            return Err(Error::DeviceTooSmall { path: self.path.clone(), bytes: self.bytes() });
         }
         if self.attribute("ro") == "1" {
-            return Err(Error(format!("{path} is read-only; choose another device")));
+            return Err(Error::DeviceReadOnly { path: self.path.clone() });
         }
         self.open_exclusively(false).map(drop)
     }

@@ -66,13 +66,11 @@ impl CephDir {
     /// Checks that this host can run Ceph's daemons.
     pub fn check_host(&self) -> Result<()> {
         if !rustix::process::geteuid().is_root() {
-            return Err(Error("only root can run Ceph; set the host up as root".into()));
+            return Err(Error::NotRoot);
         }
         let is_closed = |dir: &&Path| fs::metadata(dir).is_ok_and(|it| it.mode() & 0o001 == 0);
-        match self.0.ancestors().skip(1).find(is_closed).map(Path::display) {
-            Some(dir) => {
-                Err(Error(format!("the user `ceph` cannot enter {dir}; run `chmod o+x` on it")))
-            }
+        match self.0.ancestors().skip(1).find(is_closed) {
+            Some(dir) => Err(Error::DirectoryClosed { dir: dir.to_owned() }),
             None => host::check_packages(),
         }
     }
@@ -82,7 +80,7 @@ impl CephDir {
         let created = run(command("install")
             .args(["--directory", "--mode=2750", "--group=ceph"])
             .arg(&self.0));
-        created.map_err(|error| Error(format!("{error}; install the package ceph-common")))?;
+        created.map_err(|error| Error::DirectoryNotCreated(Box::new(error)))?;
         sync_parent(&self.0).context("create", &self.0)
     }
 
@@ -138,23 +136,18 @@ impl CephDir {
 
     /// Checks that a device may become an OSD. Returns its UUID if it already is one of this host.
     pub fn check_device(&self, device: &Device, may_erase: bool) -> Result<Option<Uuid>> {
-        let (disks, path) = (self.disks()?, device.path.display());
+        let disks = self.disks()?;
         let label = device.label().ok().flatten();
         if let Some(own) = label.filter(|label| disks.iter().any(|it| it.uuid == label.osd)) {
             return Ok(Some(own.osd));
         }
         device.check_usable()?;
         if let Some(osd) = disks.iter().filter_map(Disk::device).find(|it| it.overlaps(device)) {
-            return Err(Error(format!(
-                "{path} overlaps the OSD on {}; choose another device",
-                osd.path.display()
-            )));
+            return Err(Error::DeviceOverlaps { path: device.path.clone(), osd: osd.path });
         }
         match device.signatures()?.join(", ") {
             found if found.is_empty() || may_erase => Ok(None),
-            found => Err(Error(format!(
-                "{path} holds data ({found}); to destroy that data, add `--erase {path}`"
-            ))),
+            found => Err(Error::DeviceHoldsData { path: device.path.clone(), found }),
         }
     }
 

@@ -27,7 +27,10 @@ pub fn run(command: &mut Command) -> Result<String> {
     }
     let messages = String::from_utf8_lossy(&output.stderr);
     let last = messages.lines().rfind(|line| !line.trim().is_empty()).unwrap_or("no message");
-    Err(Error(format!("{} failed: {last:.300}", command.get_program().display())))
+    Err(Error::ProgramFailed {
+        program: command.get_program().into(),
+        last_message: last.to_owned(),
+    })
 }
 
 /// Checks that Ceph's daemons are installed.
@@ -40,7 +43,7 @@ pub fn check_packages() -> Result<()> {
     if missing.is_empty() {
         return Ok(());
     }
-    Err(Error(format!("Ceph is not installed; run `apt-get install {}`", missing.join(" "))))
+    Err(Error::NotInstalled { packages: missing })
 }
 
 /// The number of the installed release, such as 18.
@@ -55,11 +58,12 @@ fn parse_release(version: &str) -> Option<u32> {
 /// This host's address in the storage network, or `management` if there is no such network.
 pub fn address(network: Option<Cidr>, management: IpAddr) -> Result<IpAddr> {
     let Some(network) = network else { return Ok(management) };
-    let interfaces = if_addrs::get_if_addrs()
-        .map_err(|it| Error(format!("cannot list this host's addresses: {it}")))?;
-    interfaces.iter().map(if_addrs::Interface::ip).find(|it| network.contains(*it)).ok_or_else(
-        || Error(format!("this host has no address in the storage network {network}; give it one")),
-    )
+    let interfaces = if_addrs::get_if_addrs().map_err(Error::AddressesUnknown)?;
+    interfaces
+        .iter()
+        .map(if_addrs::Interface::ip)
+        .find(|it| network.contains(*it))
+        .ok_or(Error::NoAddress { network })
 }
 
 /// A monitor's addresses, as Ceph writes them.
@@ -71,11 +75,10 @@ pub fn monitor_addresses(address: IpAddr) -> String {
 /// Checks that a new monitor can listen at this address.
 pub fn check_monitor_ports(address: IpAddr) -> Result<()> {
     MONITOR_PORTS.into_iter().try_for_each(|port| {
-        TcpListener::bind((address, port)).map(drop).map_err(|error| {
-            Error(format!(
-                "a Ceph monitor cannot listen on {address}, port {port} ({error}); if another Ceph cluster runs \
-                 here, use a separate storage network"
-            ))
+        TcpListener::bind((address, port)).map(drop).map_err(|error| Error::CannotListen {
+            address,
+            port,
+            error,
         })
     })
 }

@@ -4,17 +4,14 @@
 
 pub mod device;
 mod dir;
+mod error;
 pub mod host;
 
 use std::fmt::Display;
 use std::path::Path;
 
 pub use dir::{CephDir, Disk};
-
-/// The cause of a failure and its remedy, for an operator.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub struct Error(pub String);
+pub use error::Error;
 
 pub type Result<T> = std::result::Result<T, Error>;
 
@@ -25,6 +22,10 @@ pub trait Context<T> {
 
 impl<T, E: Display> Context<T> for std::result::Result<T, E> {
     fn context(self, operation: &str, path: &Path) -> Result<T> {
-        self.map_err(|error| Error(format!("cannot {operation} {}: {error}", path.display())))
+        self.map_err(|error| Error::Failed {
+            operation: operation.to_owned(),
+            path: path.to_owned(),
+            cause: error.to_string(),
+        })
     }
 }

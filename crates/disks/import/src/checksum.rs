@@ -47,19 +47,23 @@ impl Checksum {
     }
 }
 
-impl FromStr for Checksum {
-    type Err = String;
+/// Text that is no SHA-256 or SHA-512 checksum.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("`{}` is not a checksum; give sha256: and 64 hex digits, or sha512: and 128", excerpt(.text))]
+pub struct InvalidChecksum {
+    text: String,
+}
 
-    fn from_str(text: &str) -> Result<Self, String> {
+impl FromStr for Checksum {
+    type Err = InvalidChecksum;
+
+    fn from_str(text: &str) -> Result<Self, InvalidChecksum> {
         let text = text.trim();
         let (name, hex) =
             text.split_once(':').map_or((None, text), |(name, hex)| (Some(name), hex));
-        Self::new(name, hex).filter(|checksum| checksum.name != "sha1").ok_or_else(|| {
-            format!(
-                "`{}` is not a checksum; give sha256: and 64 hex digits, or sha512: and 128",
-                excerpt(text)
-            )
-        })
+        Self::new(name, hex)
+            .filter(|checksum| checksum.name != "sha1")
+            .ok_or_else(|| InvalidChecksum { text: text.to_owned() })
     }
 }
 

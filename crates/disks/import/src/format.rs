@@ -71,14 +71,19 @@ pub(crate) fn signature(file: &File) -> Result<Option<Foreign>, Error> {
     length(file).and_then(|bytes| identify(file, bytes)).map_err(Error::during("reading the image"))
 }
 
-impl FromStr for Format {
-    type Err = String;
+/// A word that names no [`Format`].
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("unknown format `{}`; give raw, qcow2, vhd, vhdx, vmdk or vdi", excerpt(.word))]
+pub struct UnknownFormat {
+    word: String,
+}
 
-    fn from_str(word: &str) -> Result<Self, String> {
+impl FromStr for Format {
+    type Err = UnknownFormat;
+
+    fn from_str(word: &str) -> Result<Self, UnknownFormat> {
         let is_named = |format: &Self| word == format.driver() || word == format.to_string();
-        Self::ALL.into_iter().find(is_named).ok_or_else(|| {
-            format!("unknown format `{}`; give raw, qcow2, vhd, vhdx, vmdk or vdi", excerpt(word))
-        })
+        Self::ALL.into_iter().find(is_named).ok_or_else(|| UnknownFormat { word: word.to_owned() })
     }
 }
 

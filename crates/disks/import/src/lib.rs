@@ -26,12 +26,12 @@ mod unpack;
 
 pub use bellwether_image::Source;
 pub use chain::{Companions, Image};
-pub use checksum::Checksum;
+pub use checksum::{Checksum, InvalidChecksum};
 pub use download::Reach;
 pub use error::Error;
 pub use extents::for_each_extent;
 pub use fetch::{InvalidUrl, Location, fetch, fetch_into};
-pub use format::Format;
+pub use format::{Format, UnknownFormat};
 pub use job::{Job, Scratch};
 pub use ova::{Appliance, Configurations, Devices, Export, Machine, describe, is_appliance, pack};
 pub use resume::Destination;

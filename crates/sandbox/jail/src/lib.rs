@@ -26,7 +26,7 @@ pub mod swtpm;
 use std::io;
 use std::path::{Path, PathBuf};
 
-pub use cgroup::{Cpu, Group, Groups, Limits, join_guests_group};
+pub use cgroup::{Cpu, Group, Groups, Limits, NoGroups, join_guests_group};
 pub use enter::{Protection, enter};
 pub use host::{CannotJail, check_host};
 pub use spawn::spawn_in_pid_namespace;

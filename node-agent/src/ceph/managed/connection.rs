@@ -53,7 +53,7 @@ impl Connection {
             answer.await.ok()
         };
         let answer = timeout(self.timeout, call).await.ok().flatten();
-        answer.unwrap_or_else(|| Err("Ceph does not answer".into())).map_err(Error)
+        answer.ok_or(Error::NoAnswer)?.map_err(Error::CommandFailed)
     }
 
     pub async fn order(&self, command: Value) -> Result<String> {
@@ -64,7 +64,7 @@ impl Connection {
     pub async fn ask<T: DeserializeOwned>(&self, mds: &str, words: &str) -> Result<T> {
         let output = self.send(mds, json!({"prefix": words, "format": "json"}).to_string()).await?;
         serde_json::from_str(&output)
-            .map_err(|error| Error(format!("cannot parse the output of `ceph {words}`: {error}")))
+            .map_err(|error| Error::UnreadableOutput { words: words.to_owned(), error })
     }
 
     /// Serves the calls until the child process exits.

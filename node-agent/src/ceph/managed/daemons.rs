@@ -153,7 +153,11 @@ mod tests {
         let mut runs = Vec::new();
         let created = create_map_allowing_aes(|options| {
             runs.push(options.join(" "));
-            if options.is_empty() { Ok(String::new()) } else { Err(Error("usage".into())) }
+            if options.is_empty() {
+                Ok(String::new())
+            } else {
+                Err(Error::CommandFailed("usage".into()))
+            }
         });
         assert!(created.is_ok());
         assert_eq!(runs, [OPTION, ""]);
@@ -163,8 +167,8 @@ mod tests {
     fn the_refused_option_does_not_hide_another_failure() {
         let created = create_map_allowing_aes(|options| {
             let message = if options.is_empty() { "no space" } else { "usage" };
-            Err(Error(message.to_owned()))
+            Err(Error::CommandFailed(message.to_owned()))
         });
-        assert_eq!(created.unwrap_err().0, "no space");
+        assert_eq!(created.unwrap_err().to_string(), "no space");
     }
 }

@@ -35,8 +35,7 @@ fn initial_keyring(config: &v1::CephConfig, which: Key) -> Option<String> {
 
 /// The keys of a new monitor. Only the first needs the users' keys, which the others copy from it.
 pub(super) fn monitor_keyring(config: &v1::CephConfig) -> Result<String> {
-    let mut keyring = initial_keyring(config, Key::Monitors)
-        .ok_or_else(|| Error("the leader has not sent the monitors' key yet".into()))?;
+    let mut keyring = initial_keyring(config, Key::Monitors).ok_or(Error::NoMonitorKey)?;
     if config.is_new {
         keyring.extend(initial_keyring(config, Key::Admin));
         keyring.extend(initial_keyring(config, Key::Mount));

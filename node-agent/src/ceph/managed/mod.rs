@@ -143,13 +143,14 @@ impl Managed {
 
     fn address(&self, network: &str) -> Result<IpAddr> {
         let network = Some(network).filter(|it| !it.is_empty()).map(str::parse).transpose();
-        host::address(network.map_err(Error)?, self.node.address)
+        host::address(network.map_err(Error::InvalidNetwork)?, self.node.address)
     }
 
     /// Records the outcome of a step for the next report.
     fn note<T>(&self, step: &'static str, outcome: Result<T>) -> Option<T> {
         let before = self.known.lock().problems.remove(step);
-        let note = |Error(problem)| {
+        let note = |error: Error| {
+            let problem = error.to_string();
             if before.as_ref() != Some(&problem) {
                 tracing::warn!(step, problem, "a step of managed Ceph has failed");
             }
@@ -169,7 +170,7 @@ impl Managed {
             work(&this)
         })
         .await
-        .map_err(|it| Error(it.to_string()))?
+        .map_err(|it| Error::WorkAborted(it.into()))?
     }
 
     /// Runs for as long as the agent does.

@@ -60,10 +60,7 @@ fn key_owner(options: &str) -> Option<NodeId> {
 /// Refuses the mount of a host that has joined again without a reboot. It works only until its tickets expire.
 fn check_key_owner(options: &str, node: NodeId) -> Result<()> {
     match key_owner(options) {
-        Some(owner) if owner != node => Err(Error(format!(
-            "Ceph is still mounted as {}, from before this host joined again; reboot the host",
-            host_user(owner)
-        ))),
+        Some(owner) if owner != node => Err(Error::MountedAsFormerHost { user: host_user(owner) }),
         _ => Ok(()),
     }
 }
@@ -72,16 +69,12 @@ fn check_key_owner(options: &str, node: NodeId) -> Result<()> {
 pub fn check_mount_point(path: &str) -> Result<()> {
     let existing = Path::new(path).ancestors().find(|it| it.exists()).unwrap_or("/".as_ref());
     if !existing.is_dir() || existing.canonicalize().context("find", existing)? != existing {
-        return Err(Error(format!(
-            "Ceph cannot be mounted at {path}, which leads through a file or a symbolic link"
-        )));
+        return Err(Error::MountPointIndirect { path: path.to_owned() });
     }
     if mounted_at(path)?.is_some()
         || std::fs::read_dir(path).is_ok_and(|mut all| all.next().is_some())
     {
-        return Err(Error(format!(
-            "Ceph cannot be mounted at {path}; unmount or remove what is there"
-        )));
+        return Err(Error::MountPointInUse { path: path.to_owned() });
     }
     Ok(())
 }
@@ -126,9 +119,7 @@ impl Managed {
         let mount_user = fuse.to_owned();
         if !self.blocking(move |this| this.mount_with_kernel(&mount_user)).await? {
             let started = self.start(fuse, &[path]).await;
-            started.map_err(|error| {
-                Error(format!("the kernel has no Ceph client, and {error}; install ceph-fuse"))
-            })?;
+            started.map_err(|error| Error::NoClient(Box::new(error)))?;
         }
         Ok(())
     }
@@ -161,9 +152,7 @@ impl Managed {
 
     /// Returns false if the kernel has no Ceph client.
     fn mount_with_kernel(&self, user: &str) -> Result<bool> {
-        let key = self
-            .stored_key(user)
-            .ok_or_else(|| Error("the leader has not sent this host's key yet".into()))?;
+        let key = self.stored_key(user).ok_or(Error::NoHostKey)?;
         let config = self.config();
         let path = Path::new(&config.path);
         check_mount_point(&config.path)?;
@@ -197,14 +186,10 @@ impl Managed {
             Some(id) => id,
             None => {
                 let client = client_at(&path)
-                    .map_err(|it| Error(it.to_string()))?
+                    .map_err(|it| Error::ClientUnknown(it.into()))?
                     .filter(|it| it.fsid == config.fsid);
-                let client = client.ok_or_else(|| {
-                    Error(format!(
-                        "another file system is mounted at {}; unmount it",
-                        path.display()
-                    ))
-                })?;
+                let client =
+                    client.ok_or_else(|| Error::OtherFileSystem { path: path.to_path_buf() })?;
                 for dir in [DEFAULT_DIR, STORAGE].map(|it| path.join(it)) {
                     DirBuilder::new()
                         .recursive(true)

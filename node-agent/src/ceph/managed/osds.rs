@@ -62,7 +62,7 @@ impl Managed {
             self.known
                 .lock()
                 .disk_problems
-                .insert(uuid, outcome.err().map(|it| it.0).unwrap_or_default());
+                .insert(uuid, outcome.err().map(|it| it.to_string()).unwrap_or_default());
         }
         Ok(())
     }
@@ -96,8 +96,7 @@ impl Managed {
     /// Registers and formats an OSD that has never run.
     async fn create_osd(self: &Arc<Self>, disk: Disk) -> Result<u32> {
         let id = self.ceph.order(json!({"prefix": "osd new", "uuid": disk.uuid})).await?;
-        let id: u32 =
-            id.trim().parse().map_err(|_| Error(format!("`ceph osd new` has printed {id:?}")))?;
+        let id: u32 = id.trim().parse().map_err(|_| Error::UnreadableOsdId { id: id.clone() })?;
         let name = format!("osd.{id}");
         // An agent that crashed may have left its attempt running.
         self.stop(&name, Signal::KILL).await?;
@@ -119,8 +118,7 @@ impl Managed {
 
     /// Finds a disk's device, and gives it to the OSD.
     fn attach(&self, disk: &Disk, id: u32) -> Result<Device> {
-        let device =
-            disk.device().ok_or_else(|| Error("its device is missing or unreadable".into()))?;
+        let device = disk.device().ok_or(Error::DeviceMissing)?;
         self.create_data_dir(&format!("osd.{id}"))?;
         self.dir.remove(&format!("osd.{id}/block"))?;
         let link = self.dir.path().join(format!("osd.{id}/block"));

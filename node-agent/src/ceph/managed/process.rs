@@ -97,10 +97,10 @@ impl Managed {
         let is_due =
             !is_running && at.elapsed() > (INTERVAL * 2_u32.pow(count.min(8))).min(STABLE_AFTER);
         if !is_running && !is_due && count > 2 {
-            return Err(Error(format!(
-                "{name} keeps exiting; see {}/bellwether-{name}.log",
-                self.log_dir()
-            )));
+            return Err(Error::DaemonKeepsExiting {
+                name: name.to_string(),
+                log_dir: self.log_dir(),
+            });
         }
         Ok(is_due)
     }
@@ -135,7 +135,7 @@ impl Managed {
         // A process that is exiting can no longer be found, but still has its device open.
         while pid.is_some_and(|pid| test_kill_process(pid).is_ok()) {
             if Instant::now() > deadline {
-                return Err(Error(format!("{name} does not stop")));
+                return Err(Error::DaemonDoesNotStop { name: name.to_string() });
             }
             sleep(INTERVAL / 10).await;
         }

@@ -20,7 +20,7 @@ type Reply<T> = Result<Response<T>, Status>;
 pub struct ManagedCephService(pub Arc<Managed>);
 
 fn reply<T>(outcome: Result<T, Error>) -> Reply<T> {
-    outcome.map(Response::new).map_err(|it| Status::failed_precondition(it.0))
+    outcome.map(Response::new).map_err(|it| Status::failed_precondition(it.to_string()))
 }
 
 impl ManagedCephService {
@@ -78,10 +78,9 @@ impl Managed {
     fn check_cluster(&self, fsid: &str) -> Result<(), Error> {
         match self.config().fsid {
             own if own.is_empty() || own == fsid => Ok(()),
-            own => Err(Error(format!(
-                "this host belongs to the Ceph cluster {own}; if that is no longer needed, remove {} and reboot",
-                self.dir.path().display()
-            ))),
+            own => {
+                Err(Error::OtherCluster { own: own.to_string(), dir: self.dir.path().to_owned() })
+            }
         }
     }
 
@@ -154,10 +153,9 @@ impl Managed {
             check_monitor_ports(address)?;
             check_mount_point(&request.new_path)?;
         }
-        let refuse = |why: &str| Err(Error(format!("{} {why}", request.device)));
         let may_erase = !request.erase.is_empty();
         if may_erase && Device::at(request.erase.as_ref()).ok().as_ref() != Some(&device) {
-            return refuse("is not the device that --erase names; give the same one twice");
+            return Err(Error::EraseMismatch { device: request.device.clone() });
         }
         if request
             .vm_devices
@@ -165,13 +163,11 @@ impl Managed {
             .flat_map(|it| Device::at(it.as_ref()))
             .any(|it| it.overlaps(&device))
         {
-            return refuse("is a disk of a VM; choose another device");
+            return Err(Error::DeviceOfVm { device: request.device.clone() });
         }
         let is_own = self.dir.check_device(&device, true)?.is_some();
         if !is_own && device.label()?.is_some_and(|it| request.osds.contains(&it.osd.to_string())) {
-            return refuse(
-                "holds an OSD of this cluster; remove that first with `bell storage ceph remove-disk`",
-            );
+            return Err(Error::DeviceHoldsOsd { device: request.device.clone() });
         }
         let uuid = self.dir.reserve(&device, may_erase)?.to_string();
         self.note_disks()?;

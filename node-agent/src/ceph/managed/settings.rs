@@ -75,7 +75,7 @@ impl Managed {
         self.known.lock().can_run_monitor = can_run_monitor;
         self.known.lock().address = Some(address);
         if self.monitors().is_empty() {
-            return Err(bellwether_ceph::Error("no monitor has been chosen yet".into()));
+            return Err(bellwether_ceph::Error::NoMonitor);
         }
         self.write_keyrings()?;
         self.dir.write("ceph.conf", self.conf(address).as_bytes(), 0o640).map(drop)

@@ -84,12 +84,11 @@ fn step(
             _ => "the node is not online".into(),
         });
     };
-    let is_ready =
-        || check_empty(state, node).and_then(|()| check_quorum(state, controllers, node.id));
+    let keeps_quorum =
+        || check_quorum(state, controllers, node.id).map_err(|risk| risk.to_string());
+    let is_ready = || check_empty(state, node).and_then(|()| keeps_quorum());
     match maintenance.step {
-        HostStep::Check => {
-            check_quorum(state, controllers, node.id).map(|()| Action::CheckCapacity)
-        }
+        HostStep::Check => keeps_quorum().map(|()| Action::CheckCapacity),
         HostStep::MoveLeadership => move_leadership(maintenance, controllers, node.id),
         // Repeat the checks: a drain can take long, and the controllers may have changed meanwhile.
         HostStep::Drain => is_ready().map(|()| Action::Pass),
@@ -157,7 +156,7 @@ fn check_back(state: &State, controllers: &Controllers, node: &Node) -> Result<(
 
 fn check_returned(state: &State, node: &Node) -> Result<(), String> {
     if state.serves_ceph(node.id) {
-        state.check_ceph_whole()?;
+        state.check_ceph_whole().map_err(|risk| risk.to_string())?;
     }
     let migrations = state.active_tasks().filter(|task| task.kind == TaskKind::Migrate);
     let arriving = migrations.filter(|task| task.wanted == Some(node.id)).count();

@@ -11,6 +11,7 @@ use crate::config::Timing;
 use crate::placement::forecast::{Forecast, Pace, Scenario, forecast};
 use crate::placement::returns::PlacementChange;
 use crate::state::State;
+use crate::storage::ceph::CephRisk;
 
 /// The forecast for the maintenance of one host. It omits the time for the maintenance command and the reboot, which
 /// cannot be predicted.
@@ -42,11 +43,32 @@ fn left_drained(state: &State) -> Option<NodeId> {
     state.maintenance.as_ref()?.drained
 }
 
+/// Why the cluster cannot do without a host for now.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum QuorumRisk {
+    #[error(transparent)]
+    Ceph(#[from] CephRisk),
+    #[error(
+        "without its controller, {left} of {voters} would be left, which is no quorum; `bell cluster status` shows \
+         which are unreachable"
+    )]
+    NoQuorum { left: usize, voters: usize },
+    #[error(
+        "there is no quorum without its controller, and VM {vm} would lose its lease; shut the VM down, or add \
+         controllers until there are three"
+    )]
+    LeaseLost { vm: String },
+}
+
 /// Whether a host's controller and Ceph daemons may go down.
 ///
 /// A cluster of one or two controllers loses its quorum when any goes down. That is allowed if all are up, and no VM
 /// needs its lease.
-pub fn check_quorum(state: &State, controllers: &Controllers, node: NodeId) -> Result<(), String> {
+pub fn check_quorum(
+    state: &State,
+    controllers: &Controllers,
+    node: NodeId,
+) -> Result<(), QuorumRisk> {
     state.check_ceph_spares(node)?;
     let Some(own) = controllers.by_node.get(&node) else { return Ok(()) };
     let voters = &controllers.voters;
@@ -55,20 +77,12 @@ pub fn check_quorum(state: &State, controllers: &Controllers, node: NodeId) -> R
         return Ok(());
     }
     if quorum.voters > 2 || voters.0.values().any(|is_reachable| !is_reachable) {
-        return Err(format!(
-            "without its controller, {} of {} would be left, which is no quorum; `bell cluster status` shows \
-             which are unreachable",
-            quorum.left, quorum.voters
-        ));
+        return Err(QuorumRisk::NoQuorum { left: quorum.left, voters: quorum.voters });
     }
     let mut running = state.vms.values().filter(|vm| vm.place.runner().is_some());
     match running.find(|vm| vm.arbiter == Arbiter::Lease) {
         None => Ok(()),
-        Some(vm) => Err(format!(
-            "there is no quorum without its controller, and VM {} would lose its lease; shut the VM down, or \
-             add controllers until there are three",
-            vm.spec.name
-        )),
+        Some(vm) => Err(QuorumRisk::LeaseLost { vm: vm.spec.name.clone() }),
     }
 }
 

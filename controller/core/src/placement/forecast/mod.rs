@@ -109,7 +109,7 @@ pub fn forecast(
     };
     let mut run = run::Run::new(state, timing, pace, now);
     if let Err(refused) = run.begin(scenario) {
-        return Forecast { refused: Some(refused), finished: true, ..Forecast::default() };
+        return Forecast { refused: Some(refused.text), finished: true, ..Forecast::default() };
     }
     let finished = run.play_out();
     let after = &run.state;

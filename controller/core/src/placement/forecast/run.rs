@@ -6,7 +6,7 @@ use bellwether_converge::{Estimate, RoundDecision};
 use bellwether_types::{Arbiter, FenceProof, NodeId, StateFileRef, TaskId, VmState};
 
 use super::{Move, NEW_VM, Pace, Scenario, copy};
-use crate::command::{Change, Command, Outcome};
+use crate::command::{Change, Command, Outcome, Rejection};
 use crate::config::Timing;
 use crate::observe::{NodeReport, Observed, VmReport};
 use crate::reconcile;
@@ -74,7 +74,7 @@ impl<'a> Run<'a> {
     }
 
     /// Applies the scenario, or returns why the cluster would reject it.
-    pub fn begin(&mut self, scenario: Scenario) -> Result<(), String> {
+    pub fn begin(&mut self, scenario: Scenario) -> Result<(), Rejection> {
         self.report();
         match scenario {
             Scenario::NodesDown(nodes) => self.dead.extend(nodes),
@@ -103,9 +103,9 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    fn accept(&mut self, change: Change) -> Result<(), String> {
+    fn accept(&mut self, change: Change) -> Result<(), Rejection> {
         match self.apply(change) {
-            Outcome::Rejected(rejection) => Err(rejection.text),
+            Outcome::Rejected(rejection) => Err(rejection),
             _ => Ok(()),
         }
     }

@@ -44,7 +44,7 @@ use crate::tasks::task::{Task, TaskKind};
 use crate::vm::hardware::needs::{reserved_mib, unmet};
 
 pub use self::reason::{Choice, NoNode, Reason};
-pub use self::reserve::{admit, reserve_warnings};
+pub use self::reserve::{Reserve, ReserveError, Shortage, admit, reserve_warnings};
 pub(crate) use self::reserve::{check_reserve, check_reserve_for_standby};
 pub use self::spread::Crowding;
 pub(crate) use self::together::destination;

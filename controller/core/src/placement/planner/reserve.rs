@@ -5,14 +5,24 @@ use std::fmt;
 
 use bellwether_types::{NodeId, RestartPolicy};
 
-use super::{PlacementRequest, Planner, free};
+use super::{NoNode, PlacementRequest, Planner, free};
 use crate::placement::topology::DomainKind;
 use crate::state::{Node, State, Vm};
 use crate::vm::hardware::needs::reserved_mib;
 
+/// Why a VM would use the reserved failover capacity.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum ReserveError {
+    /// The VM has no node even before one is lost.
+    #[error("{reserve}; {cause}")]
+    NoNode { reserve: Reserve, cause: Box<NoNode> },
+    #[error("{0}")]
+    Shortage(Box<Shortage>),
+}
+
 /// Rejects a VM that would use the reserved failover capacity; the error gives the numbers. Nothing is rejected
 /// without a reserve, or if the VM is already running. Start dependencies are ignored here.
-pub fn admit(state: &State, vm: &Vm) -> Result<(), String> {
+pub fn admit(state: &State, vm: &Vm) -> Result<(), ReserveError> {
     let lost = usize::try_from(state.settings.reserve_nodes).unwrap_or(usize::MAX);
     let nodes = (lost > 0).then_some(Reserve::Nodes(lost));
     let domain = state.topology.reserve.map(Reserve::Domain);
@@ -24,7 +34,9 @@ pub fn admit(state: &State, vm: &Vm) -> Result<(), String> {
     let planner = Planner::new(state);
     let home = match (planner.choose_place(&request), planner.choose(&request)) {
         (Some(home), _) => home,
-        (None, Err(no)) => return Err(format!("{first}; {no}")),
+        (None, Err(no)) => {
+            return Err(ReserveError::NoNode { reserve: first, cause: Box::new(no) });
+        }
         (None, Ok(choice)) => choice.node,
     };
     check_reserve(state, vm, home)
@@ -55,7 +67,7 @@ pub fn reserve_warnings(state: &State) -> Vec<String> {
 }
 
 /// Checks that the failover reserve would hold with `vm` on the node `home`. `state` must not count the VM on any node.
-pub(crate) fn check_reserve(state: &State, vm: &Vm, home: NodeId) -> Result<(), String> {
+pub(crate) fn check_reserve(state: &State, vm: &Vm, home: NodeId) -> Result<(), ReserveError> {
     check(&Loss { state, newcomer: vm, home, is_standby: false })
 }
 
@@ -64,11 +76,11 @@ pub(crate) fn check_reserve_for_standby(
     state: &State,
     vm: &Vm,
     home: NodeId,
-) -> Result<(), String> {
+) -> Result<(), ReserveError> {
     check(&Loss { state, newcomer: vm, home, is_standby: true })
 }
 
-fn check(loss: &Loss<'_>) -> Result<(), String> {
+fn check(loss: &Loss<'_>) -> Result<(), ReserveError> {
     let state = loss.state;
     let lost = usize::try_from(state.settings.reserve_nodes).unwrap_or(usize::MAX);
     if lost > 0 {
@@ -91,8 +103,8 @@ fn check(loss: &Loss<'_>) -> Result<(), String> {
 }
 
 /// The kind of failure for which capacity is reserved.
-#[derive(Clone, Copy)]
-enum Reserve {
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Reserve {
     Nodes(usize),
     Domain(DomainKind),
 }
@@ -108,6 +120,52 @@ impl fmt::Display for Reserve {
             f,
             "{} for the loss of {loss} (`bell cluster set --reserve-{option}`)",
             crate::legacy::RESERVES_CAPACITY
+        )
+    }
+}
+
+/// The numbers of a failure after which a VM would fit on no node.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Shortage {
+    reserve: Reserve,
+    /// The VM that is being placed, or whose standby is.
+    newcomer: String,
+    is_standby: bool,
+    /// The nodes or the fault domain that would fail.
+    failed: String,
+    /// The first VM that would fit nowhere.
+    stuck: String,
+    is_newcomer_stuck: bool,
+    stuck_size: Size,
+    /// The memory and vCPUs that all VMs need.
+    wanted: Size,
+    nodes_left: usize,
+    /// The memory and vCPUs of the remaining nodes.
+    left: Size,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct Size {
+    memory_mib: u64,
+    vcpus: u64,
+}
+
+impl fmt::Display for Shortage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { reserve, newcomer, failed, stuck, nodes_left, .. } = self;
+        let what = if self.is_standby { "a standby of VM" } else { "VM" };
+        let also = if self.is_newcomer_stuck { "" } else { " any more" };
+        write!(
+            f,
+            "{reserve}: with {what} {newcomer} running, if {failed} failed, VM {stuck} ({} MiB, {} vCPUs) would not \
+             fit on any node{also}. The VMs would need {} MiB and {} vCPUs in total, and the {nodes_left} \
+             remaining nodes have {} MiB and {} vCPUs",
+            self.stuck_size.memory_mib,
+            self.stuck_size.vcpus,
+            self.wanted.memory_mib,
+            self.wanted.vcpus,
+            self.left.memory_mib,
+            self.left.vcpus,
         )
     }
 }
@@ -207,7 +265,13 @@ impl<'a> Loss<'a> {
         slots.sum::<u64>() >= displaced.len() as u64
     }
 
-    fn shortage(&self, reserve: Reserve, failed: &str, lost: &BTreeSet<NodeId>, vm: &Vm) -> String {
+    fn shortage(
+        &self,
+        reserve: Reserve,
+        failed: &str,
+        lost: &BTreeSet<NodeId>,
+        vm: &Vm,
+    ) -> ReserveError {
         let left: Vec<&Node> = self
             .state
             .nodes
@@ -215,20 +279,21 @@ impl<'a> Loss<'a> {
             .filter(|node| node.is_usable() && !lost.contains(&node.id))
             .collect();
         let (memory, vcpus) = self.wanted();
-        let newcomer = &self.newcomer.spec.name;
-        let what = if self.is_standby { "a standby of VM" } else { "VM" };
-        let also = if vm.id == self.newcomer.id { "" } else { " any more" };
-        format!(
-            "{reserve}: with {what} {newcomer} running, if {failed} failed, VM {} ({} MiB, {} vCPUs) would not fit on any \
-             node{also}. The VMs would need {memory} MiB and {vcpus} vCPUs in total, and the {} \
-             remaining nodes have {} MiB and {} vCPUs",
-            vm.spec.name,
-            reserved_mib(&vm.spec),
-            vm.spec.vcpus,
-            left.len(),
-            left.iter().map(|node| node.memory_mib).sum::<u64>(),
-            left.iter().map(|node| u64::from(node.vcpus)).sum::<u64>(),
-        )
+        ReserveError::Shortage(Box::new(Shortage {
+            reserve,
+            newcomer: self.newcomer.spec.name.clone(),
+            is_standby: self.is_standby,
+            failed: failed.to_owned(),
+            stuck: vm.spec.name.clone(),
+            is_newcomer_stuck: vm.id == self.newcomer.id,
+            stuck_size: Size { memory_mib: reserved_mib(&vm.spec), vcpus: vm.spec.vcpus.into() },
+            wanted: Size { memory_mib: memory, vcpus },
+            nodes_left: left.len(),
+            left: Size {
+                memory_mib: left.iter().map(|node| node.memory_mib).sum(),
+                vcpus: left.iter().map(|node| u64::from(node.vcpus)).sum(),
+            },
+        }))
     }
 
     /// The memory and vCPUs that all running VMs and the new VM need.

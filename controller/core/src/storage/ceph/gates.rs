@@ -10,6 +10,17 @@ use crate::state::{Node, State, Vm};
 /// The length of a stripe of a large file (ADR 0058).
 const STRIPE_BYTES: u64 = 2 << 30;
 
+/// Why Ceph could stop if a host went down.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum CephRisk {
+    #[error("{summary}")]
+    Unhealthy { summary: String },
+    #[error("Ceph stops without {node}; it needs three hosts, or two and a witness")]
+    HostNeeded { node: String },
+    #[error("{node} runs Ceph too, and is in maintenance; run `bell node resume {node}` first")]
+    OtherHostDrained { node: String },
+}
+
 impl State {
     fn ceph_health(&self) -> Option<&Health> {
         self.ceph.as_ref().map(|it| &it.health)
@@ -81,10 +92,10 @@ impl State {
     }
 
     /// Checks that Ceph has all its copies and daemons.
-    pub(crate) fn check_ceph_whole(&self) -> Result<(), String> {
+    pub(crate) fn check_ceph_whole(&self) -> Result<(), CephRisk> {
         let unhealthy =
             self.current_ceph_health().filter(|it| it.condition != CephCondition::Healthy);
-        unhealthy.map_or(Ok(()), |it| Err(it.summary()))
+        unhealthy.map_or(Ok(()), |it| Err(CephRisk::Unhealthy { summary: it.summary() }))
     }
 
     /// A warning about moving data to a storage on a Ceph that cannot lose a host.
@@ -98,16 +109,13 @@ impl State {
     }
 
     /// Checks that Ceph's I/O would continue without a node's host.
-    pub fn check_ceph_survives(&self, node: NodeId) -> Result<(), String> {
+    pub fn check_ceph_survives(&self, node: NodeId) -> Result<(), CephRisk> {
         let Some(health) = self.ceph_health() else { return Ok(()) };
         if self.serves_ceph(node) || !health.condition.serves() {
             self.check_ceph_whole()?;
         }
         if health.needed.contains(&node) {
-            return Err(format!(
-                "Ceph stops without {}; it needs three hosts, or two and a witness",
-                self.node_name(node)
-            ));
+            return Err(CephRisk::HostNeeded { node: self.node_name(node) });
         }
         Ok(())
     }
@@ -117,7 +125,7 @@ impl State {
     }
 
     /// Checks that a host may go down for maintenance. A Ceph that is too small for that may stop if no VM needs it.
-    pub(crate) fn check_ceph_spares(&self, node: NodeId) -> Result<(), String> {
+    pub(crate) fn check_ceph_spares(&self, node: NodeId) -> Result<(), CephRisk> {
         if !self.serves_ceph(node) {
             return Ok(());
         }
@@ -130,19 +138,16 @@ impl State {
         self.check_ceph_survives(node)
     }
 
-    fn check_none_drained(&self, counts: impl Fn(NodeId) -> bool) -> Result<(), String> {
+    fn check_none_drained(&self, counts: impl Fn(NodeId) -> bool) -> Result<(), CephRisk> {
         match self.nodes.values().find(|it| it.cordoned && counts(it.id) && self.serves_ceph(it.id))
         {
-            Some(other) => Err(format!(
-                "{0} runs Ceph too, and is in maintenance; run `bell node resume {0}` first",
-                other.name
-            )),
+            Some(other) => Err(CephRisk::OtherHostDrained { node: other.name.clone() }),
             None => Ok(()),
         }
     }
 
     /// Checks a drain, after which an operator expects that the host can be switched off.
-    pub fn check_ceph_drain(&self, node: NodeId) -> Result<(), String> {
+    pub fn check_ceph_drain(&self, node: NodeId) -> Result<(), CephRisk> {
         let is_in_service = self.nodes.get(&node).is_some_and(|it| it.is_online() && !it.cordoned);
         if !(is_in_service && self.serves_ceph(node) && self.runs_vms_on_ceph()) {
             return Ok(());

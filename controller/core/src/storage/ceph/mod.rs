@@ -17,6 +17,7 @@ use std::path::PathBuf;
 use bellwether_types::network::Cidr;
 use bellwether_types::{BootId, NodeId};
 
+pub use self::gates::CephRisk;
 use crate::access::auth::Secret;
 
 pub const COPIES_MAX: u32 = 3;

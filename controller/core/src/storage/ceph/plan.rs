@@ -62,7 +62,7 @@ pub(super) fn with_releases_checked(reports: &Reports, seen: Option<&Snapshot>) 
         report.can_run_monitor &= report.release.is_some();
         if let Err(problem) = seen.check_release(report) {
             report.can_run_monitor = false;
-            report.problems.push(problem);
+            report.problems.push(problem.to_string());
         }
     }
     checked

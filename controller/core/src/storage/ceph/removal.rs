@@ -36,6 +36,34 @@ pub(super) fn usable_bytes(mut hosts: Vec<u64>, copies: u32) -> u64 {
     (0..copies).map(without_largest).min().unwrap_or(0)
 }
 
+/// Why Ceph cannot do without the disks of a [`Removal`].
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum RemovalRefusal {
+    #[error("Ceph would have no disk left; add another one first")]
+    NoDiskLeft,
+    #[error(
+        "the number of copies would fall from {from} to {to}; add a disk first, or give --reduce-redundancy"
+    )]
+    FewerCopies { from: u32, to: u32 },
+    #[error(
+        "other disks are down, so this one's data has nowhere to go; replace or remove those first"
+    )]
+    OtherDisksDown,
+    #[error(
+        "Ceph stores {}, and the other disks have room for only {}; add a disk first",
+        describe(*.used_bytes),
+        describe(*.room_bytes)
+    )]
+    NoRoom { used_bytes: u64, room_bytes: u64 },
+    #[error("Ceph would have no monitor left; join another host first")]
+    NoMonitorLeft,
+    #[error(
+        "too few monitors would be left to survive a host's failure; join another host or a witness first, or give \
+         --reduce-redundancy"
+    )]
+    TooFewMonitors,
+}
+
 impl Removal {
     pub fn osds_in<'a>(&self, seen: &'a Snapshot) -> impl Iterator<Item = &'a Osd> {
         seen.osds.iter().filter(|it| self.osds.contains(&it.uuid))
@@ -74,36 +102,36 @@ impl Removal {
     }
 
     /// Refuses a removal that cannot finish, or that would lower the redundancy without permission.
-    pub fn check(&self, state: &State, reports: &Reports, seen: &Snapshot) -> Result<(), String> {
+    pub fn check(
+        &self,
+        state: &State,
+        reports: &Reports,
+        seen: &Snapshot,
+    ) -> Result<(), RemovalRefusal> {
         let (hosts, has) = (self.hosts_left(seen), seen.redundancy().copies);
         let copies = has.min(hosts.len() as u32);
         if hosts.is_empty() && self.osds_in(seen).any(|it| it.up_from > 0) {
-            return Err("Ceph would have no disk left; add another one first".into());
+            return Err(RemovalRefusal::NoDiskLeft);
         }
         if copies < has && !self.may_reduce {
-            return Err(format!(
-                "the number of copies would fall from {has} to {copies}; add a disk first, or give --reduce-redundancy"
-            ));
+            return Err(RemovalRefusal::FewerCopies { from: has, to: copies });
         }
         let working = seen.host_bytes(|it| it.takes_data() && !self.osds.contains(&it.uuid)).len();
         if working < copies as usize && self.osds_in(seen).any(|it| it.is_up) {
-            return Err("other disks are down, so this one's data has nowhere to go; replace or remove those first".into());
+            return Err(RemovalRefusal::OtherDisksDown);
         }
         let fits = usable_bytes(hosts, copies) / 100 * FILL_PERCENT_MAX;
         if seen.used_bytes > fits {
-            let (used, fits) = (describe(seen.used_bytes), describe(fits));
-            return Err(format!(
-                "Ceph stores {used}, and the other disks have room for only {fits}; add a disk first"
-            ));
+            return Err(RemovalRefusal::NoRoom { used_bytes: seen.used_bytes, room_bytes: fits });
         }
         let reports = &with_releases_checked(reports, Some(seen));
         let has_successor =
             state.ceph.as_ref().and_then(|it| next_monitor(state, it, reports)).is_some();
         match self.other_monitors(seen).map(|count| count + usize::from(has_successor)) {
-            Some(0) => Err("Ceph would have no monitor left; join another host first".into()),
-            Some(count) if count < MONITORS_WANTED && !self.may_reduce => Err(
-                "too few monitors would be left to survive a host's failure; join another host or a witness first, or give --reduce-redundancy".into(),
-            ),
+            Some(0) => Err(RemovalRefusal::NoMonitorLeft),
+            Some(count) if count < MONITORS_WANTED && !self.may_reduce => {
+                Err(RemovalRefusal::TooFewMonitors)
+            }
             _ => Ok(()),
         }
     }

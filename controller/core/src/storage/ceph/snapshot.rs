@@ -95,6 +95,19 @@ pub struct Snapshot {
     pub rebuild_bytes_per_s: u64,
 }
 
+/// Why a host's release of Ceph cannot work with the cluster's.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum ReleaseMismatch {
+    #[error(
+        "Ceph {installed} is installed, but the cluster needs {cluster} or later; upgrade the packages"
+    )]
+    TooOld { installed: u64, cluster: u64 },
+    #[error(
+        "Ceph {installed} is installed, which is too new for the cluster's {cluster}; upgrade the other hosts first"
+    )]
+    TooNew { installed: u64, cluster: u64 },
+}
+
 impl Snapshot {
     /// The copies and the minimum of the file system's weaker pool.
     pub fn redundancy(&self) -> Pool {
@@ -134,20 +147,16 @@ impl Snapshot {
     }
 
     /// Checks that the daemons of a node's packages can join.
-    pub fn check_release(&self, report: &HostReport) -> Result<(), String> {
-        match report.release {
-            Some(release) if u64::from(release) < self.monitor_release_min => Err(format!(
-                "Ceph {release} is installed, but the cluster needs {} or later; upgrade the packages",
-                self.monitor_release_min
-            )),
-            Some(release) if u64::from(release) > self.monitor_release_min + RELEASES_AHEAD_MAX => {
-                Err(format!(
-                    "Ceph {release} is installed, which is too new for the cluster's {}; upgrade the other hosts first",
-                    self.monitor_release_min
-                ))
-            }
-            _ => Ok(()),
+    pub fn check_release(&self, report: &HostReport) -> Result<(), ReleaseMismatch> {
+        let Some(installed) = report.release.map(u64::from) else { return Ok(()) };
+        let cluster = self.monitor_release_min;
+        if installed < cluster {
+            return Err(ReleaseMismatch::TooOld { installed, cluster });
         }
+        if installed > cluster + RELEASES_AHEAD_MAX {
+            return Err(ReleaseMismatch::TooNew { installed, cluster });
+        }
+        Ok(())
     }
 
     pub fn rebuilt_percent(&self) -> Option<u32> {

@@ -64,6 +64,7 @@ impl State {
                 grown.spec.vcpus, node.name, free.memory_mib, free.vcpus
             )));
         }
-        planner::check_reserve(self, grown, node.id).map_err(Rejection::conflict)
+        planner::check_reserve(self, grown, node.id)
+            .map_err(|why| Rejection::conflict(why.to_string()))
     }
 }

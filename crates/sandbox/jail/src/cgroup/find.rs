@@ -17,20 +17,34 @@ pub fn join_guests_group(guests_group: &Path, pid: u32) -> io::Result<()> {
     write(if leaf.exists() { &leaf } else { guests_group }, PROCS, pid)
 }
 
-pub fn parent(guests_group: Option<&Path>) -> Result<Directories, String> {
-    let unusable = |error: io::Error| format!("cannot prepare a cgroup: {error}");
+/// Why this process cannot create cgroups.
+#[derive(Debug, thiserror::Error)]
+pub enum NoGroups {
+    #[error("cannot prepare a cgroup: {0}")]
+    Unusable(io::Error),
+    #[error("cannot write to `{directory}`: {error}")]
+    Unwritable { directory: PathBuf, error: io::Error },
+    #[error(
+        "the agent has no cgroup with the memory and pids controllers; start bellwether-guests.service, or name a \
+         delegated cgroup with --guests-group"
+    )]
+    NotDelegated,
+}
+
+pub fn parent(guests_group: Option<&Path>) -> Result<Directories, NoGroups> {
     if let Some(directory) = guests_group.filter(|directory| has_controllers(directory)) {
-        return delegated(directory).map_err(unusable);
+        return delegated(directory).map_err(NoGroups::Unusable);
     }
-    let cgroups = fs::read_to_string("/proc/self/cgroup").map_err(unusable)?;
-    let mounts = fs::read("/proc/self/mountinfo").map_err(unusable)?;
+    let cgroups = fs::read_to_string("/proc/self/cgroup").map_err(NoGroups::Unusable)?;
+    let mounts = fs::read("/proc/self/mountinfo").map_err(NoGroups::Unusable)?;
     let mounts = String::from_utf8_lossy(&mounts);
     let own = |controller| own_directory(&cgroups, &mounts, Hierarchy::V1 { controller });
     if let (Some(memory), Some(pids)) = (own("memory"), own("pids")) {
         let directories = Directories { is_v2: false, memory, pids, cpu: own("cpu") };
         for directory in directories.all() {
-            rustix::fs::access(directory, rustix::fs::Access::WRITE_OK)
-                .map_err(|error| format!("cannot write to `{}`: {error}", directory.display()))?;
+            rustix::fs::access(directory, rustix::fs::Access::WRITE_OK).map_err(|error| {
+                NoGroups::Unwritable { directory: directory.to_path_buf(), error: error.into() }
+            })?;
         }
         return Ok(directories);
     }
@@ -38,10 +52,8 @@ pub fn parent(guests_group: Option<&Path>) -> Result<Directories, String> {
     // process's own cgroup is usable only if it is the root. The root is recognised by its lack of `cgroup.type`.
     let unified = own_directory(&cgroups, &mounts, Hierarchy::V2);
     match unified.filter(|own| has_controllers(own) && !own.join("cgroup.type").exists()) {
-        Some(root) => enable_controllers(&root).map_err(unusable),
-        None => Err("the agent has no cgroup with the memory and pids controllers; start \
-                     bellwether-guests.service, or name a delegated cgroup with --guests-group"
-            .into()),
+        Some(root) => enable_controllers(&root).map_err(NoGroups::Unusable),
+        None => Err(NoGroups::NotDelegated),
     }
 }
 

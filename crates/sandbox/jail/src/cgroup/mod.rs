@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 pub use cpu::Cpu;
-pub use find::join_guests_group;
+pub use find::{NoGroups, join_guests_group};
 use serde::{Deserialize, Serialize};
 
 const PREFIX: &str = "bellwether-";
@@ -61,7 +61,7 @@ impl Groups {
     ///
     /// Under cgroup v2 the parent is `guests_group`. A v2 cgroup cannot have both processes and children with limits,
     /// so the parent's processes are moved into a child cgroup: see [`join_guests_group`].
-    pub fn find(guests_group: Option<&Path>) -> Result<Self, String> {
+    pub fn find(guests_group: Option<&Path>) -> Result<Self, NoGroups> {
         let groups = Self(find::parent(guests_group)?);
         groups.sweep();
         Ok(groups)
