@@ -22,7 +22,7 @@ pub fn read_secret(
     let text = match file.filter(|path| *path != Path::new("-")) {
         Some(path) => read_text(path).map_err(|error| format!("{}: {error}", path.display())),
         None if stdin().is_terminal() => prompt(session, what),
-        None => read_stdin(),
+        None => read_stdin().map_err(|error| error.to_string()),
     };
     text.and_then(|text| one_line(&text))
         .map_err(|reason| Failure::usage(format!("cannot read the {what}: {reason}")))
@@ -37,12 +37,20 @@ pub(super) fn read_new_password(session: &Session<'_>) -> Result<String, Failure
     Ok(password)
 }
 
+#[derive(Debug, thiserror::Error)]
+pub(super) enum StdinError {
+    #[error(transparent)]
+    Unreadable(#[from] std::io::Error),
+    #[error("standard input is not text")]
+    NotText,
+}
+
 /// Reads standard input to its end.
-pub(super) fn read_stdin() -> Result<String, String> {
+pub(super) fn read_stdin() -> Result<String, StdinError> {
     let mut bytes = Vec::new();
     let read = stdin().take(2 * SECRET_BYTES_MAX as u64).read_to_end(&mut bytes);
-    read.map_err(|error| error.to_string())?;
-    decode(&bytes).map_err(|_| "standard input is not text".to_owned())
+    read?;
+    decode(&bytes).map_err(|_| StdinError::NotText)
 }
 
 /// Removes the line ending from a secret, but keeps its spaces.

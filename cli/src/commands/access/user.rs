@@ -135,7 +135,7 @@ async fn change_own_password(session: &Session<'_>) -> Result<(), Failure> {
     let (old_password, new_password) = if stdin().is_terminal() {
         (read_secret(session, "current password", None)?, read_new_password(session)?)
     } else {
-        let text = read_stdin().map_err(Failure::usage)?;
+        let text = read_stdin().map_err(|error| Failure::usage(error.to_string()))?;
         let [old, new] = text.lines().collect::<Vec<_>>()[..] else {
             return Err(Failure::usage(
                 "standard input must have two lines: the current and the new password",
