@@ -44,14 +44,14 @@ fn writer_mib_s(directory: &Path) -> u64 {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Way {
+enum Method {
     StopAndCopy,
     PreCopy,
     /// Pre-copy, with a destination that prefetches.
     Tail,
 }
 
-const WAYS: [Way; 3] = [Way::StopAndCopy, Way::PreCopy, Way::Tail];
+const METHODS: [Method; 3] = [Method::StopAndCopy, Method::PreCopy, Method::Tail];
 
 /// The measurements of one migration. Times are in microseconds.
 struct Move {
@@ -93,18 +93,18 @@ async fn move_once(
     config: &Config,
     mut vmm: Vmm,
     epoch: u64,
-    way: Way,
+    method: Method,
 ) -> (Vmm, Move) {
     let begun = Instant::now();
     let mut target = Vmm::created(directory, config).await;
     let mut console = vmm.console().await;
     let (mut predicted, mut rounds, mut tailed) = (0, 0, None);
-    if way != Way::StopAndCopy {
+    if method != Method::StopAndCopy {
         let request = PreCopyRequest {
             directory: directory.display().to_string(),
             generation: epoch,
             finish_anyway: true,
-            tell_pieces: way == Way::Tail,
+            tell_pieces: method == Method::Tail,
             ..Default::default()
         };
         let mut stream = vmm.client.pre_copy(request).await.unwrap().into_inner();
@@ -129,7 +129,7 @@ async fn move_once(
     let request = SaveRequest { directory: place, generation: epoch, ..Default::default() };
     let saving = tokio::spawn(async move { source.save(request).await });
     // A prefetching destination keeps loading until the source has sealed.
-    while way == Way::Tail
+    while method == Method::Tail
         && !saving.is_finished()
         && let Some(stream) = &mut tailed
         && let Some(progress) = stream.message().await.unwrap()
@@ -193,13 +193,13 @@ async fn cell(memory_mib: u64, dirty_mib_s: u64, moves: u64) -> Value {
     );
     let mut vmm = Vmm::running(directory.path(), &config, 1).await;
     vmm.console().await.wait_for("filled ").await;
-    let mut moved = WAYS.map(|_| Vec::new());
-    for index in 0..WAYS.len() * moves as usize {
-        let way = index % WAYS.len();
+    let mut moved = METHODS.map(|_| Vec::new());
+    for index in 0..METHODS.len() * moves as usize {
+        let method = index % METHODS.len();
         let epoch = index as u64 + 2;
-        let (next, one) = move_once(directory.path(), &config, vmm, epoch, WAYS[way]).await;
+        let (next, one) = move_once(directory.path(), &config, vmm, epoch, METHODS[method]).await;
         vmm = next;
-        moved[way].push(one);
+        moved[method].push(one);
     }
     let mut console = vmm.console().await;
     console.send("verify-fill").await;

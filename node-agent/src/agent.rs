@@ -284,7 +284,10 @@ fn make_node(
         owner_fencing,
         status_cache: StatusCache::default(),
         status_interval: Duration::from_millis(config.status_interval_ms),
-        kill_hung_after: Duration::from_millis(config.kill_hung_after_ms),
+        kill_hung_after: match config.kill_hung_after_ms {
+            0 => None,
+            ms => Some(Duration::from_millis(ms)),
+        },
         timeout_multiplier: config.patience,
         address: member.address,
         migration_ports: config.migration_ports,

@@ -40,8 +40,8 @@ pub struct Node {
     pub owner_fencing: OwnerFencing,
     pub status_cache: StatusCache,
     pub status_interval: Duration,
-    /// How long a VMM may hang before it is killed; zero for ever.
-    pub kill_hung_after: Duration,
+    /// How long a VMM may hang before it is killed; `None` if it is never killed.
+    pub kill_hung_after: Option<Duration>,
     /// The timeout multiplier from `agent.toml`.
     pub timeout_multiplier: u32,
     pub address: IpAddr,

@@ -204,7 +204,7 @@ fn restore(
         cmdline: String::new(),
         hardware: Default::default(),
         volumes: [(path, VOLUME_BYTES)].into(),
-        restoring: Some(Restoring { repository, backup, files, error: None }),
+        restoring: Some(Restoring { repository: Some(repository), backup, files, error: None }),
         source: Default::default(),
     };
     ("begin-restore", BackupChange::ReplaceDisks { vm: vm.id, replacement })

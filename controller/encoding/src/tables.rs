@@ -40,7 +40,7 @@ use bellwether_types::{
     VmRules, WatchdogBound,
 };
 
-use crate::{Convert, pb};
+use crate::{Convert, DecodeError, pb};
 
 // values.proto
 
@@ -140,7 +140,31 @@ message!(Runs => Runs { handled_until, is_running, is_owed, is_making_up, last_a
 oneof!(RunStep => RunStep in run_step { Begin, End { error }, Miss, Interrupt, Rewind });
 message!(LastBackup => LastBackup { id, at, consistency, raised_order });
 message!(Correction => Correction { vm, from, to });
-message!(Restoring => Restoring { repository, backup, files, error });
+
+/// An empty `repository` is stored for disks that are filled from images.
+impl Convert<pb::Restoring> for Restoring {
+    fn to_wire(&self) -> pb::Restoring {
+        let Self { repository, backup, files, error } = self;
+        pb::Restoring {
+            repository: repository.clone().unwrap_or_default(),
+            backup: backup.clone(),
+            files: Convert::to_wire(files),
+            error: error.clone(),
+        }
+    }
+
+    fn from_wire(wire: pb::Restoring) -> Result<Self, DecodeError> {
+        let repository = if wire.repository.is_empty() { None } else { Some(wire.repository) };
+        Ok(Self {
+            repository,
+            backup: wire.backup,
+            files: Convert::from_wire(wire.files)?,
+            error: wire.error,
+        })
+    }
+}
+required!(Restoring => pb::Restoring);
+
 message!(Replacement => Replacement {
     disks, kernel, initrd, cmdline, hardware, ext, volumes, restoring, source, predecessors,
 });

@@ -82,7 +82,7 @@ pub async fn reconcile_pins(controller: Arc<Controller>) {
 async fn reconcile(controller: &Controller, access: &Access) -> Result<(), Error> {
     let mut needed = BTreeSet::new();
     for (_, mark) in controller.state().restoring() {
-        if mark.repository == access.name {
+        if mark.is_from_repository(&access.name) {
             needed.insert(mark.backup.clone());
         }
     }

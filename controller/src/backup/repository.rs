@@ -224,7 +224,7 @@ pub fn pinned(controller: &Controller, repository: &str) -> Vec<String> {
     // backup is in use.
     let mut pinned = controller.part::<Activity>().pinned(repository);
     let state = controller.state();
-    let marks = state.restoring().filter(|(_, mark)| mark.repository == repository);
+    let marks = state.restoring().filter(|(_, mark)| mark.is_from_repository(repository));
     let targets = state.running_work().flat_map(|work| &work.targets);
     pinned.extend(
         targets.filter_map(|it| if let Target::Backup(id) = it { Some(id.clone()) } else { None }),

@@ -23,8 +23,9 @@ pub async fn record(
 ) -> Result<(), Error> {
     let request = {
         let state = controller.state();
-        let repository_id =
-            state.backups.repositories.get(&mark.repository).map(|it| it.id.clone());
+        let repository =
+            mark.repository.as_ref().and_then(|name| state.backups.repositories.get(name));
+        let repository_id = repository.map(|it| it.id.clone());
         let mut fills = Vec::new();
         for (disk, file) in &mark.files {
             fills.push(v1::RecordedFill {

@@ -207,8 +207,7 @@ async fn provision(
                 .volume_at(image.as_ref())
                 .map(|it| it.name.clone())
                 .unwrap_or_default();
-            vm.profile.restoring =
-                Some(Restoring { repository: String::new(), backup, files, error: None });
+            vm.profile.restoring = Some(Restoring { repository: None, backup, files, error: None });
         }
         write_extras(controller, &mut new, &mut vm, extras).await?;
         commit_provision(controller, vm, &new, None, created(&done, start)).await

@@ -328,7 +328,7 @@ fn source(seed: u64) -> UserfaultSource {
 
 /// Chooses restore options by seed. Six consecutive seeds cover all combinations: three levels of userfaultfd support
 /// (see `source`), each with the missing pages loaded before the start or on demand.
-fn way(seed: u64) -> LazyOptions {
+fn lazy_options(seed: u64) -> LazyOptions {
     let most = if seed.is_multiple_of(2) { 0 } else { u64::MAX };
     LazyOptions {
         userfaultfd: source(seed),
@@ -362,7 +362,10 @@ fn prefetched_memory_equals_the_memory_at_the_pause() {
         }
         scribble(&ram, &mut random, 50);
         copying.next_round();
-        assert!(copying.restored_by(&target, ahead, way(seed)) == content(&ram), "seed {seed}");
+        assert!(
+            copying.restored_by(&target, ahead, lazy_options(seed)) == content(&ram),
+            "seed {seed}"
+        );
     }
 }
 
@@ -427,7 +430,10 @@ fn pages_prefetched_from_another_file_are_discarded() {
         }
         let (target, ahead) = wrong.ahead();
         assert_eq!(ahead.load(&wrong.take_pieces(), &never).left_out, 0);
-        assert!(copying.restored_by(&target, ahead, way(seed)) == content(&ram), "seed {seed}");
+        assert!(
+            copying.restored_by(&target, ahead, lazy_options(seed)) == content(&ram),
+            "seed {seed}"
+        );
     }
 }
 
@@ -548,7 +554,7 @@ fn stale_page_in_a_pinned_huge_page_is_not_restored_as_zeros() {
     let ram = Arc::clone(&copying.ram);
     ram.memory().write_obj(8u8, GuestAddress(9 * PAGE)).unwrap();
     copying.next_round();
-    let as_an_old_kernel = LazyOptions { userfaultfd: source(1), ..way(0) };
+    let as_an_old_kernel = LazyOptions { userfaultfd: source(1), ..lazy_options(0) };
     assert!(copying.restored_by(&target, ahead, as_an_old_kernel) == content(&ram));
 }
 

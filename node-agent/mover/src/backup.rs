@@ -12,6 +12,8 @@ mod at_rest;
 mod file;
 mod point;
 
+use std::num::NonZeroU64;
+
 use bellwether_backup::{Manifest, Writer};
 use bellwether_proto::v1::{self, BackupStage, mover_input, mover_output};
 use prost::Message;
@@ -39,7 +41,7 @@ pub fn run(
     link.meter.begin(format!("preparing {}", job.vm_name), 0);
     // Create the writer before reading the previous backup. While the writer exists, a prune does not delete data that
     // the new backup may reuse.
-    let mut writer = catalog.repository.writer(job.bytes_per_s)?;
+    let mut writer = catalog.repository.writer(NonZeroU64::new(job.bytes_per_s))?;
     let previous = catalog.repository.list()?.backups.into_iter().rfind(|it| it.vm_id == job.vm_id);
     let previous_order = previous.as_ref().map_or(0, Manifest::order);
     let (mut live, mut at_rest) = (Vec::new(), Vec::new());

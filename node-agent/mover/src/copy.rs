@@ -1,6 +1,7 @@
 //! Copies the backups that a repository lacks from another one.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU64;
 
 use bellwether_backup::{Damage, ErrorKind, Manifest};
 use bellwether_proto::v1::{self, mover_output};
@@ -31,7 +32,7 @@ pub fn run(target: &Catalog, job: &v1::CopyJob, link: &Link) -> Result<v1::Backu
             &source.repository,
             backup,
             nearest,
-            job.bytes_per_s,
+            NonZeroU64::new(job.bytes_per_s),
             &link.meter.counted,
         ) {
             Ok((writer, manifest)) => {

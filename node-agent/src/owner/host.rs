@@ -178,7 +178,7 @@ impl Host for VmHost {
     }
 
     fn hang_limit(&self) -> Option<Duration> {
-        Some(self.node.allow(self.node.kill_hung_after)).filter(|limit| !limit.is_zero())
+        self.node.kill_hung_after.map(|limit| self.node.allow(limit))
     }
 
     fn silent_cpu_ticks(&self) -> Option<u64> {

@@ -45,7 +45,7 @@ fn node(dir: &std::path::Path) -> Arc<Node> {
         owner_fencing: crate::owner_fencing::OwnerFencing::open(dir, true, false),
         status_cache: StatusCache::default(),
         status_interval: Duration::from_secs(1),
-        kill_hung_after: Duration::ZERO,
+        kill_hung_after: None,
         timeout_multiplier: 1,
         address: std::net::Ipv4Addr::LOCALHOST.into(),
         migration_ports: [7420, 7483],

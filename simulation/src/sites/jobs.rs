@@ -83,7 +83,7 @@ impl Lead {
         task.check_recent()?;
         let Failover { change, awaited, .. } = self.plan_failover(&task.by).await?;
         let Some(change) = change else { return Ok(()) };
-        self.part.pair.forced.borrow_mut().insert(awaited);
+        self.part.pair.forced.borrow_mut().extend(awaited);
         task.take(step(TAKEN_STEP, true), Some(Change::Dr(change))).await.map(drop)
     }
 }

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::ceph::Storage;
 use crate::lab::{Lab, STORAGE};
-use crate::scenario::{VmForm, WatchdogWay};
+use crate::scenario::{VmForm, WatchdogBehaviour};
 use crate::supply::SwitchMode;
 
 pub(crate) const DATA: &str = "/var/lib/bellwether";
@@ -117,13 +117,13 @@ pub fn await_fencing(lab: &mut Lab, node: &str, methods: &[&str], limit: Duratio
 }
 
 /// Configures the watchdog of a node's fencer. Restarts the fencer if the setting has changed.
-pub fn set_watchdog(lab: &Lab, node: &str, way: WatchdogWay) -> Result<()> {
-    let way = match way {
-        WatchdogWay::Off => "off",
-        WatchdogWay::Hardware => "hardware",
-        WatchdogWay::Software => "software",
+pub fn set_watchdog(lab: &Lab, node: &str, behaviour: WatchdogBehaviour) -> Result<()> {
+    let word = match behaviour {
+        WatchdogBehaviour::Off => "off",
+        WatchdogBehaviour::Hardware => "hardware",
+        WatchdogBehaviour::Software => "software",
     };
-    lab.exec_ok(node, &["/usr/lib/lab/watchdog", way], COMMAND).map(drop)
+    lab.exec_ok(node, &["/usr/lib/lab/watchdog", word], COMMAND).map(drop)
 }
 
 /// Configures a host's fence device on every controller, or removes it.

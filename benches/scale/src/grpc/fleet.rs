@@ -178,7 +178,7 @@ fn make_node(member: &MemberConfig, runtime_dir: &Path) -> Result<Node> {
         owner_fencing: OwnerFencing::open(runtime_dir, false, false),
         status_cache: StatusCache::default(),
         status_interval: Duration::from_secs(1),
-        kill_hung_after: Duration::ZERO,
+        kill_hung_after: None,
         timeout_multiplier: 1,
         address: std::net::Ipv4Addr::LOCALHOST.into(),
         migration_ports: [7420, 7483],

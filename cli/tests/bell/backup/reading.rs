@@ -97,7 +97,7 @@ fn repository() -> (Lab, PathBuf, String, String) {
     std::fs::create_dir(&directory).unwrap();
     let location = Location::Directory(directory.clone());
     let (repository, _) = Repository::open_or_create(&location, KEY.as_bytes()).unwrap();
-    let mut writer = repository.writer(0).unwrap();
+    let mut writer = repository.writer(None).unwrap();
     let file = writer.start_file("disk-0", DISK_BYTES as u64, None).unwrap();
     for (chunk, data) in (0..).zip(disk().chunks(CHUNK_BYTES)) {
         writer.put(file, chunk, data.to_vec()).unwrap();

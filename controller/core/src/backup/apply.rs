@@ -197,7 +197,7 @@ impl State {
                  {policy}` first"
             )));
         }
-        if let Some((vm, _)) = self.restoring().find(|(_, it)| it.repository == name) {
+        if let Some((vm, _)) = self.restoring().find(|(_, it)| it.is_from_repository(name)) {
             return Err(Rejection::conflict(format!(
                 "cannot remove repository {name}: VM {} is being restored from it; wait for that, or delete the VM",
                 vm.spec.name
@@ -209,7 +209,7 @@ impl State {
     }
 
     fn begin_deletion(&mut self, name: &str, backups: BTreeSet<String>) -> Applied {
-        let needs = |it: &Restoring| it.repository == name && backups.contains(&it.backup);
+        let needs = |it: &Restoring| it.is_from_repository(name) && backups.contains(&it.backup);
         if let Some((vm, restoring)) = self.restoring().find(|(_, it)| needs(it)) {
             return Err(Rejection::conflict(format!(
                 "cannot delete backup {}: VM {} is being restored from it; wait for that, and see `bell backup \
@@ -524,8 +524,7 @@ impl State {
     pub(crate) fn check_restoring(&self, vm: &Vm) -> Result<(), Rejection> {
         vm.profile.last_backups.keys().try_for_each(|name| self.check_repository_known(name))?;
         let Some(restoring) = &vm.profile.restoring else { return Ok(()) };
-        let name = &restoring.repository;
-        if !restoring.is_from_image() {
+        if let Some(name) = &restoring.repository {
             let repository =
                 self.backups.repositories.get(name).ok_or_else(|| no_repository(name))?;
             repository.check_not_deleting(&restoring.backup)?;

@@ -154,8 +154,8 @@ pub struct Correction {
 /// An unfinished instant restore: the VM's disks have not received all blocks of the backup yet.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Restoring {
-    /// Empty if the disks of a new VM are filled from images.
-    pub repository: String,
+    /// `None` if the disks of a new VM are filled from images.
+    pub repository: Option<String>,
     /// The backup's ID, or the name of the first image.
     pub backup: String,
     /// The name of each file in the backup, or the path of each image, by the path of its disk.
@@ -446,7 +446,11 @@ impl Vm {
 
 impl Restoring {
     pub fn is_from_image(&self) -> bool {
-        self.repository.is_empty()
+        self.repository.is_none()
+    }
+
+    pub fn is_from_repository(&self, name: &str) -> bool {
+        self.repository.as_deref() == Some(name)
     }
 
     pub(crate) fn origin(&self) -> String {

@@ -223,17 +223,17 @@ impl State {
     /// A cycle of start dependencies through the VM, if there is one.
     pub(crate) fn cycle(&self, id: VmId, rules: &VmRules) -> Option<Vec<VmId>> {
         let mut seen = BTreeSet::new();
-        let mut ways: Vec<Vec<VmId>> = rules.start_after.iter().map(|next| vec![*next]).collect();
-        while let Some(way) = ways.pop() {
-            let last = *way.last()?;
+        let mut paths: Vec<Vec<VmId>> = rules.start_after.iter().map(|next| vec![*next]).collect();
+        while let Some(path) = paths.pop() {
+            let last = *path.last()?;
             if last == id {
-                return Some(way);
+                return Some(path);
             }
             if !seen.insert(last) {
                 continue;
             }
             for next in self.vms.get(&last).into_iter().flat_map(|vm| &vm.rules.start_after) {
-                ways.push(way.iter().chain([next]).copied().collect());
+                paths.push(path.iter().chain([next]).copied().collect());
             }
         }
         None

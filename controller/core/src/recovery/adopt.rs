@@ -421,8 +421,11 @@ impl State {
         let has_disk = |vm: &&Vm| vm.spec.disks.iter().any(|it| it.path == Path::new(path));
         let mut vm = self.users_of(path).find(has_disk)?.clone();
         let repository = match &fill.repository_id {
-            Some(id) => self.backups.repositories.iter().find(|(_, it)| it.id == *id)?.0.clone(),
-            None => String::new(),
+            Some(id) => {
+                let (name, _) = self.backups.repositories.iter().find(|(_, it)| it.id == *id)?;
+                Some(name.clone())
+            }
+            None => None,
         };
         let mark = vm.profile.restoring.get_or_insert_with(|| Restoring {
             repository: repository.clone(),

@@ -126,7 +126,7 @@ fn a_restore_from_an_unknown_repository_continues_once_that_is_added() {
     assert!(mark(&case).is_none() && has_event(&case, "the repository with the ID 1d"));
     let add = BackupChange::AddRepository { name: "nas".into(), repository: repository("1d") };
     assert_eq!(case.model.apply(Change::Backup(add)), Outcome::Done);
-    assert_eq!(mark(&case).unwrap().repository, "nas");
+    assert_eq!(mark(&case).unwrap().repository.as_deref(), Some("nas"));
     assert!(case.model.state.recovery.unfed.is_empty());
 }
 
@@ -167,7 +167,7 @@ fn a_stale_mark_ends_and_its_disk_is_kept_even_if_it_was_detached() {
             let vm = model.state.vms.get_mut(&vm).unwrap();
             vm.spec.disks = vec![DiskSpec::raw(DISK)];
             vm.profile.restoring = Some(Restoring {
-                repository: String::new(),
+                repository: None,
                 backup: "base".into(),
                 files: [(DISK.to_owned(), IMAGE.to_owned())].into(),
                 error: None,

@@ -86,7 +86,7 @@ fn replacement(path: &str) -> Replacement {
         hardware: Default::default(),
         volumes: [(path.to_owned(), 512)].into(),
         restoring: Some(Restoring {
-            repository: NAS.into(),
+            repository: Some(NAS.into()),
             backup: "b1".into(),
             files,
             error: None,

@@ -125,10 +125,10 @@ async fn attempt(
         runner: Some(v1::RunnerRef { vm_id: vm.to_string() }),
         files: mark.files.clone(),
     });
-    let mut mover = if mark.is_from_image() {
-        Mover::start(controller, node, v1::MoverJob { kind: Some(job), ..<_>::default() }).await?
+    let mut mover = if let Some(repository) = &mark.repository {
+        Mover::on(controller, node, &Access::to(controller, repository)?, job).await?
     } else {
-        Mover::on(controller, node, &Access::to(controller, &mark.repository)?, job).await?
+        Mover::start(controller, node, v1::MoverJob { kind: Some(job), ..<_>::default() }).await?
     };
     let (mut is_stalled, mut first_bytes) = (mark.error.is_some(), None);
     loop {

@@ -301,7 +301,7 @@ async fn add_volumes(
         let on_demand = file.is_writable && file.kind == VolumeKind::Disk && is_instant(request);
         if on_demand {
             let mark = vm.profile.restoring.get_or_insert_with(|| Restoring {
-                repository: access.name.clone(),
+                repository: Some(access.name.clone()),
                 backup: backup.id.clone(),
                 files: Default::default(),
                 error: None,

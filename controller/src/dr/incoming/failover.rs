@@ -40,13 +40,9 @@ impl Taken {
     }
 
     fn from_stored(stored: v1::RecoveryReport) -> Self {
-        let awaited_generation = generation_unless_zero(stored.number);
+        let awaited_generation = if stored.number == 0 { None } else { Some(stored.number) };
         Self { report: v1::RecoveryReport { number: 0, ..stored }, awaited_generation }
     }
-}
-
-fn generation_unless_zero(generation: u64) -> Option<u64> {
-    if generation == 0 { None } else { Some(generation) }
 }
 
 /// A failover that is checked but not committed.
@@ -217,7 +213,7 @@ async fn prepare(
     if failover.change.is_some() {
         report.notes.extend(warnings(controller, replication, is_chosen));
     }
-    let taken = Taken { report, awaited_generation: generation_unless_zero(failover.awaited) };
+    let taken = Taken { report, awaited_generation: failover.awaited };
     Ok(Planned { command: failover.change, taken })
 }
 

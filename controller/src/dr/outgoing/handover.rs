@@ -54,20 +54,20 @@ struct MemoryShare {
 }
 
 /// The expected rate of a VM's pre-copy over the link, which is used to predict the downtime. The VMs share the
-/// bandwidth that disk replication leaves free, in proportion to their memory sizes. Returns 0, which the VMM takes as
-/// no limit, if the link's capacity is unknown.
-fn pre_copy_rate(capacity: Option<u64>, disks_bytes_per_s: u64, share: MemoryShare) -> u64 {
-    let Some(capacity) = capacity else { return 0 };
+/// bandwidth that disk replication leaves free, in proportion to their memory sizes. `None` if the link's capacity is
+/// unknown.
+fn pre_copy_rate(capacity: Option<u64>, disks_bytes_per_s: u64, share: MemoryShare) -> Option<u64> {
+    let capacity = capacity?;
     let free = capacity.saturating_sub(disks_bytes_per_s).max(capacity / 2);
     let per_mib = free / share.all_mib.max(1);
-    per_mib.saturating_mul(share.own_mib).max(PRE_COPY_BYTES_PER_S_MIN)
+    Some(per_mib.saturating_mul(share.own_mib).max(PRE_COPY_BYTES_PER_S_MIN))
 }
 
 async fn send_memory(
     stream: &Stream,
     switch: &Switch,
     subject: &Subject,
-    bytes_per_s: u64,
+    bytes_per_s: Option<u64>,
 ) -> Result<(), Error> {
     let (site, vm) = (Leading::of(&stream.controller), &subject.vm);
     let state_key = jobs::state_key(&stream.controller)?;
@@ -123,9 +123,9 @@ mod tests {
         const MIB: u64 = 1 << 20;
         let all = MemoryShare { own_mib: 64, all_mib: 64 };
         let quarter = MemoryShare { own_mib: 256, all_mib: 1024 };
-        assert_eq!(pre_copy_rate(None, MIB, all), 0, "an unknown link is no limit");
-        assert_eq!(pre_copy_rate(Some(40 * MIB), 8 * MIB, quarter), 8 * MIB);
-        assert_eq!(pre_copy_rate(Some(40 * MIB), 90 * MIB, all), 20 * MIB);
-        assert_eq!(pre_copy_rate(Some(1), 0, all), PRE_COPY_BYTES_PER_S_MIN);
+        assert_eq!(pre_copy_rate(None, MIB, all), None, "an unknown link is no limit");
+        assert_eq!(pre_copy_rate(Some(40 * MIB), 8 * MIB, quarter), Some(8 * MIB));
+        assert_eq!(pre_copy_rate(Some(40 * MIB), 90 * MIB, all), Some(20 * MIB));
+        assert_eq!(pre_copy_rate(Some(1), 0, all), Some(PRE_COPY_BYTES_PER_S_MIN));
     }
 }

@@ -21,8 +21,8 @@ pub type Shared = steps::Shared<Pieces>;
 /// The progress of sending one VM's memory to the other site during a switchover.
 #[derive(Default)]
 pub struct Pieces {
-    /// The VM's share of the link's bandwidth; 0 if it is unknown.
-    pub bytes_per_s: u64,
+    /// The VM's share of the link's bandwidth; `None` if it is unknown.
+    pub bytes_per_s: Option<u64>,
     /// The path of the state file that is being written, and the pieces that the mover has not been given yet.
     path: String,
     waiting: VecDeque<v1::MemoryPiece>,
@@ -78,8 +78,8 @@ fn pages(piece: &v1::MemoryPiece) -> u64 {
 pub struct Mirror {
     switch: Arc<Switch>,
     vm: VmId,
-    /// The VM's share of the link's bandwidth; 0 if it is unknown.
-    pub bytes_per_s: u64,
+    /// The VM's share of the link's bandwidth; `None` if it is unknown.
+    pub bytes_per_s: Option<u64>,
 }
 
 impl Mirror {
@@ -130,7 +130,7 @@ mod tests {
         let mirrors = ids.map(|id| {
             switch.update(id, |member| member.wants_pre_copy = true);
             assert!(switch.take_pre_copy(id));
-            Mirror { switch: Arc::clone(&switch), vm: id, bytes_per_s: 0 }
+            Mirror { switch: Arc::clone(&switch), vm: id, bytes_per_s: None }
         });
         (switch, mirrors)
     }

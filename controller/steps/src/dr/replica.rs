@@ -183,9 +183,9 @@ pub enum FailoverSource {
 pub struct Failover {
     pub source: FailoverSource,
     pub change: Option<DrChange>,
-    /// The generation in which this site takes the VMs over. The caller must wait for them to arrive. 0 if there is
-    /// nothing to wait for.
-    pub awaited: u64,
+    /// The generation in which this site takes the VMs over. The caller must wait for them to arrive. `None` if
+    /// there is nothing to wait for.
+    pub awaited: Option<u64>,
 }
 
 /// Decides how to fail over a replication, whose role must not be `Leaving`. `read_point` is awaited only if the
@@ -207,7 +207,7 @@ pub async fn plan_failover<S: Site>(
         role if *role == Role::Replica || is_stuck => (FailoverSource::Point, read_point.await?),
         Role::Surrendered { .. } if !choice.has_point => (FailoverSource::OwnDisks, <_>::default()),
         _ if own.owns() => {
-            let awaited = if arrives { *generation } else { 0 };
+            let awaited = if arrives { Some(*generation) } else { None };
             return Ok(Failover { source: FailoverSource::None, change: None, awaited });
         }
         _ => {
@@ -228,5 +228,5 @@ pub async fn plan_failover<S: Site>(
         vms: if names_vms { own.vms.keys().copied().collect() } else { Default::default() },
     };
     let awaited = if is_stuck { *generation } else { own.next_generation() };
-    Ok(Failover { source, change: Some(change), awaited })
+    Ok(Failover { source, change: Some(change), awaited: Some(awaited) })
 }

@@ -296,7 +296,7 @@ impl<'a> Collector<'a> {
         // Register as a writer only so that other collectors leave the new packs alone. It does no harm if another
         // collector fences (cancels) this registration.
         let session = Session::register(self.repository)?;
-        let packer = &Packer::new(self.repository, session.id, 0)?;
+        let packer = &Packer::new(self.repository, session.id, None)?;
         let copied = Scrub::run(self.repository, blobs, self.progress, || {
             let mut encoder = Encoder::new()?;
             Ok(move |id, data: &[u8]| packer.add(id, encoder.encode(data)).map(drop))

@@ -3,6 +3,8 @@
 //! A blob's ID depends on the repository's master key, so it does not show whether the target has the data. A backup
 //! that both repositories have does: a chunk that is unchanged in the source is unchanged in the target, and is not read.
 
+use std::num::NonZeroU64;
+
 use crate::fetch::Fetcher;
 use crate::map::FileMap;
 use crate::{Manifest, Progress, Repository, Result, Writer};
@@ -15,7 +17,7 @@ impl Repository {
         source: &Self,
         backup: &Manifest,
         shared: Option<(&Manifest, &Manifest)>,
-        bytes_per_s: u64,
+        bytes_per_s: Option<NonZeroU64>,
         progress: &Progress,
     ) -> Result<(Writer, Manifest)> {
         let mut writer = self.writer(bytes_per_s)?;

@@ -1,6 +1,7 @@
 //! Fills packs with blobs, and uploads them in the background.
 
 use std::collections::HashMap;
+use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
@@ -52,7 +53,11 @@ impl State {
 }
 
 impl Packer {
-    pub fn new(repository: &Repository, writer: BackupId, bytes_per_s: u64) -> Result<Self> {
+    pub fn new(
+        repository: &Repository,
+        writer: BackupId,
+        bytes_per_s: Option<NonZeroU64>,
+    ) -> Result<Self> {
         let spare = Arc::new(Mutex::new(Vec::new()));
         let uploaders = (0..UPLOADS).map(|_| {
             let (store, spare) = (repository.store.clone(), spare.clone());
@@ -65,11 +70,12 @@ impl Packer {
         });
         let uploads = Pool::new("backup-upload", UPLOADS, uploaders)?;
         let paced = match bytes_per_s {
-            0 => u64::MAX,
-            limit => limit.saturating_mul(PACK_SECONDS).max(1 << 20),
+            None => u64::MAX,
+            Some(limit) => limit.get().saturating_mul(PACK_SECONDS).max(1 << 20),
         };
         let (closed, packs, places) = Default::default();
-        let bandwidth = Bucket::empty(bytes_per_s, BURST, Duration::ZERO);
+        let bandwidth =
+            Bucket::empty(bytes_per_s.map_or(0, NonZeroU64::get), BURST, Duration::ZERO);
         Ok(Self {
             repository: repository.clone(),
             writer,

@@ -5,6 +5,7 @@
 //! ```
 
 use std::collections::BTreeSet;
+use std::num::NonZeroU64;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -91,8 +92,8 @@ impl File {
 }
 
 impl Repository {
-    /// Begins a backup: registers it and loads the index. `bytes_per_s` limits what is written; 0 for no limit.
-    pub fn writer(&self, bytes_per_s: u64) -> Result<Writer> {
+    /// Begins a backup: registers it and loads the index. `bytes_per_s` limits what is written.
+    pub fn writer(&self, bytes_per_s: Option<NonZeroU64>) -> Result<Writer> {
         self.next_lock()?;
         // Register before loading the index. A concurrent garbage collector then either sees this writer, or has
         // already marked the packs that it will delete, and the loaded index shows those marks.

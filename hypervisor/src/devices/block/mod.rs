@@ -161,13 +161,13 @@ impl Active {
 /// A disk and its I/O backend. Creating it reads from the disk.
 pub struct Backend {
     disk: Disk,
-    way: IoBackend,
+    io: IoBackend,
     is_measured: bool,
 }
 
 impl Backend {
     pub fn new(disk: Disk, cache: DiskCache) -> Self {
-        Self { way: IoBackend::choose(&disk, cache), disk, is_measured: false }
+        Self { io: IoBackend::choose(&disk, cache), disk, is_measured: false }
     }
 
     /// Creates the backend for a file that will replace a running guest's disk, and whose length is already known.
@@ -242,7 +242,7 @@ impl Block {
     }
 
     fn start(
-        Backend { disk, way, is_measured }: Backend,
+        Backend { disk, io, is_measured }: Backend,
         options: &DiskOptions,
         memory: GuestMemory,
         faults: Arc<DiskFaults>,
@@ -252,8 +252,8 @@ impl Block {
             Source::Virtio(link) => (link.queues().min(QUEUES_MAX), None),
             Source::Inbox(_) => (0, Some(Active { has_flush: true, ..Active::default() })),
         };
-        let ways = way.for_queues(&disk, queues);
-        let lanes = Lanes::new(ways.len())?;
+        let lane_backends = io.for_queues(&disk, queues);
+        let lanes = Lanes::new(lane_backends.len())?;
         *lanes.active(0) = active;
         let doorbells =
             (0..queues).map(|it| lanes.doorbell(it).try_clone()).collect::<Result<_, _>>()?;
@@ -271,9 +271,9 @@ impl Block {
         });
         shared.faults.gate().barrier.register(&shared);
         let this = Self { shared, doorbells, queues: AtomicUsize::new(queues) };
-        for (lane, way) in ways.into_iter().enumerate() {
+        for (lane, io) in lane_backends.into_iter().enumerate() {
             let (shared, name) = (Arc::clone(&this.shared), format!("disk{}", this.disk().index()));
-            thread::Builder::new().name(name).spawn(move || worker::run(&shared, lane, way))?;
+            thread::Builder::new().name(name).spawn(move || worker::run(&shared, lane, io))?;
         }
         Ok(this)
     }

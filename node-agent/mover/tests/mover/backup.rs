@@ -17,7 +17,7 @@ fn begin_tracking(site: &Site, tracked_runs: u32) -> Tracker {
     tracker.set_owner(Owner { claim, epoch: 1, previous_epoch: None });
     let token = tracker.cut(&site.disk(), DISK_BYTES, "main", None).token;
     let location = Location::Directory(site.path("repository"));
-    let mut writer = Repository::open(&location, &[7; 32], None).unwrap().writer(0).unwrap();
+    let mut writer = Repository::open(&location, &[7; 32], None).unwrap().writer(None).unwrap();
     writer.start_file("disk-0", DISK_BYTES, None).unwrap();
     writer.finish().unwrap();
     let name = "disk-0".into();

@@ -78,9 +78,7 @@ impl Managed {
     fn check_cluster(&self, fsid: &str) -> Result<(), Error> {
         match self.config().fsid {
             own if own.is_empty() || own == fsid => Ok(()),
-            own => {
-                Err(Error::OtherCluster { own: own.to_string(), dir: self.dir.path().to_owned() })
-            }
+            own => Err(Error::OtherCluster { own, dir: self.dir.path().to_owned() }),
         }
     }
 

@@ -14,5 +14,5 @@ mod verbs;
 
 pub use library::Library;
 pub use needs::Needs;
-pub use parse::{Line, Scenario, Step, VmForm, WatchdogWay};
+pub use parse::{Line, Scenario, Step, VmForm, WatchdogBehaviour};
 pub use run::{Report, Runner};

@@ -74,7 +74,7 @@ pub enum Step {
     Drill { host: String, fires: bool },
     WatchdogResets { host: String, resets: bool },
     Switch { host: String, manner: Option<SwitchMode> },
-    Watchdog { host: String, way: WatchdogWay },
+    Watchdog { host: String, behaviour: WatchdogBehaviour },
     Wait { time: Duration },
     Expect { what: Expectation, within: Duration },
 }
@@ -96,14 +96,14 @@ pub enum VmForm {
 
 /// The watchdog setting of a host's fencer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum WatchdogWay {
+pub enum WatchdogBehaviour {
     Off,
     Hardware,
     /// The kernel's software watchdog, which provides no fence proof.
     Software,
 }
 
-impl WatchdogWay {
+impl WatchdogBehaviour {
     fn parse(word: &str) -> Result<Self> {
         Ok(match word {
             "off" => Self::Off,
@@ -324,7 +324,7 @@ impl Step {
             ["freeze", name] => Self::Freeze { host: host(name) },
             ["thaw", name] => Self::Thaw { host: host(name) },
             ["cut", name, target] => Self::cut(name, target, Direction::Both)?,
-            ["cut", name, target, way] => Self::cut(name, target, direction(way)?)?,
+            ["cut", name, target, word] => Self::cut(name, target, direction(word)?)?,
             ["heal", "all"] => Self::HealAll,
             ["heal", name, target] => Self::Heal { network: network(name)?, host: host(target) },
             ["kill", name, "on", target] => {
@@ -364,10 +364,11 @@ impl Step {
             ["drain", node] => Self::Drain { node: host(node) },
             ["resume", node] => Self::Resume { node: host(node) },
             ["reboot", name] => Self::Reboot { host: host(name) },
-            ["watchdog", way, target] => {
-                Self::Watchdog { host: host(target), way: WatchdogWay::parse(way)? }
-            }
-            ["switch", target, way] => Self::Switch { host: host(target), manner: manner(way)? },
+            ["watchdog", behaviour, target] => Self::Watchdog {
+                host: host(target),
+                behaviour: WatchdogBehaviour::parse(behaviour)?,
+            },
+            ["switch", target, word] => Self::Switch { host: host(target), manner: manner(word)? },
             ["drill", name] => Self::Drill { host: host(name), fires: true },
             ["drill", name, "fails"] => Self::Drill { host: host(name), fires: false },
             ["break", "watchdog", name] => Self::WatchdogResets { host: host(name), resets: false },

@@ -8,7 +8,7 @@ use bellwether_demo::journal::Journal;
 use serde::{Deserialize, Serialize};
 
 use super::cloud::CloudState;
-use super::{Line, Scenario, Step, WatchdogWay};
+use super::{Line, Scenario, Step, WatchdogBehaviour};
 use crate::cluster;
 use crate::failover::{self, Failover};
 use crate::lab::Lab;
@@ -170,7 +170,9 @@ impl<'a> Runner<'a> {
         // Turn the watchdogs off only after deleting the VMs, because a fencer keeps its watchdog armed while a VM
         // depends on it.
         let nodes = self.lab.nodes();
-        nodes.iter().try_for_each(|node| cluster::set_watchdog(self.lab, node, WatchdogWay::Off))
+        nodes
+            .iter()
+            .try_for_each(|node| cluster::set_watchdog(self.lab, node, WatchdogBehaviour::Off))
     }
 
     fn heal(&mut self, vms: &[String]) -> Result<()> {

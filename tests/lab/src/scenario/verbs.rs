@@ -113,9 +113,9 @@ impl Runner<'_> {
                 let host = self.name(host)?;
                 self.lab.reboot(&host)
             }
-            Step::Watchdog { host, way } => {
+            Step::Watchdog { host, behaviour } => {
                 let hosts = self.names(host)?;
-                hosts.iter().try_for_each(|host| cluster::set_watchdog(self.lab, host, *way))
+                hosts.iter().try_for_each(|host| cluster::set_watchdog(self.lab, host, *behaviour))
             }
             Step::Switch { host, manner } => {
                 let hosts = self.names(host)?;

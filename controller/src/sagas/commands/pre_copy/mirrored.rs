@@ -69,8 +69,9 @@ impl PreCopy<'_> {
 
     /// Fails if the VM's pre-copy policy is `give-up` and the downtime would be too long at the link's speed. Does
     /// nothing if the speed is unknown.
-    fn check_downtime(&self, bytes_per_s: u64) -> Result<()> {
+    fn check_downtime(&self, bytes_per_s: Option<u64>) -> Result<()> {
         let rules = &self.commands.vm()?.rules;
+        let Some(bytes_per_s) = bytes_per_s else { return Ok(()) };
         let downtime_ms = (self.last.residue_bytes * 1_000).checked_div(bytes_per_s).unwrap_or(0);
         if rules.pre_copy != Policy::GiveUp
             || downtime_ms <= u64::from(rules.downtime_ms.max(DOWNTIME_MS_ACCEPTED))

@@ -265,7 +265,7 @@ fn space_is_freed_although_some_backup_is_always_running() {
             "{collected:?}"
         );
     }
-    let second = repository.writer(0).unwrap();
+    let second = repository.writer(None).unwrap();
     first.commit(manifest("new")).unwrap();
     assert!(prune(&repository).freed_bytes > 3 * CHUNK);
     drop(second);

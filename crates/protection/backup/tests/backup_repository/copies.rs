@@ -10,7 +10,7 @@ use crate::support::*;
 fn a_copy_reads_and_sends_only_what_is_missing() {
     let ((near, from), (far, to)) = (in_directory(), in_directory());
     let copy = |backup, shared| {
-        to.copy(&from, backup, shared, 0, &Progress::default())
+        to.copy(&from, backup, shared, None, &Progress::default())
             .and_then(|(writer, it)| writer.commit(it))
     };
     let disks = [disk(1..=16), [disk([1, 0, 20]), disk(4..=12), vec![7; 1000]].concat()];

@@ -34,7 +34,7 @@ fn verify_reports_backups_with_a_lost_chunk_and_the_next_backup_is_intact() {
         assert_eq!(verify(&repository).0, ["clone", "web"]);
 
         let start = || {
-            let writer = repository.writer(0).unwrap();
+            let writer = repository.writer(None).unwrap();
             let parent = writer.load_parent(&web.files[0]).unwrap();
             let missing = parent.missing().to_vec();
             (writer.start_file(DISK, 2 * CHUNK, Some(parent)).unwrap(), writer, missing)
@@ -88,7 +88,7 @@ fn a_duplicate_is_not_deleted_in_favour_of_a_damaged_copy() {
     for victim in 0..2 {
         let (directory, repository) = in_directory();
         // Neither writer sees the other's pack, so both store the chunk.
-        let writers = [(); 2].map(|()| repository.writer(0).unwrap());
+        let writers = [(); 2].map(|()| repository.writer(None).unwrap());
         for mut writer in writers {
             let file = writer.start_file(DISK, CHUNK, None).unwrap();
             writer.put(file, 0, disk([1])).unwrap();

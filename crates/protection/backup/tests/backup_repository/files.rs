@@ -1,6 +1,7 @@
 //! Writing and reading files.
 
 use std::fs;
+use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -18,7 +19,7 @@ fn increment(
     bytes: u64,
     chunks: &[(u64, Vec<u8>)],
 ) -> (Manifest, Vec<u64>) {
-    let mut writer = repository.writer(0).unwrap();
+    let mut writer = repository.writer(None).unwrap();
     let parent = parent.map(|parent| writer.load_parent(&parent.files[0]).unwrap());
     assert!(parent.iter().all(|parent| parent.is_whole()));
     let file = writer.start_file(DISK, bytes, parent).unwrap();
@@ -167,7 +168,7 @@ fn neighbouring_chunks_are_read_with_one_request() {
 fn the_bandwidth_limit_slows_a_backup() {
     let (repository, _) = Target::default().client(PATIENT);
     let started = Instant::now();
-    let mut writer = repository.writer(8 * CHUNK).unwrap();
+    let mut writer = repository.writer(NonZeroU64::new(8 * CHUNK)).unwrap();
     let file = writer.start_file(DISK, 4 * CHUNK, None).unwrap();
     (0..4).for_each(|chunk| writer.put(file, chunk, disk([chunk + 1])).unwrap());
     writer.finish().unwrap();
@@ -177,7 +178,7 @@ fn the_bandwidth_limit_slows_a_backup() {
 #[test]
 fn a_writer_refuses_invalid_chunks_duplicate_files_and_incomplete_commits() {
     let (repository, _) = Target::default().client(PATIENT);
-    let writer = repository.writer(0).unwrap();
+    let writer = repository.writer(None).unwrap();
     let file = writer.start_file(DISK, CHUNK + 1, None).unwrap();
     assert!(writer.start_file(DISK, 1, None).is_err());
     for (chunk, length) in [(0, 1), (1, 2), (2, 0), (u64::MAX, 1)] {

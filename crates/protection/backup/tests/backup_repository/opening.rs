@@ -84,7 +84,7 @@ fn nothing_is_written_to_the_mount_point_of_an_unmounted_repository() {
 
     let unreachable = Some(ErrorKind::Unreachable);
     assert_eq!(kind(writer.commit(manifest("web"))), unreachable);
-    assert_eq!(kind(repository.writer(0)), unreachable);
+    assert_eq!(kind(repository.writer(None)), unreachable);
     assert_eq!(kind(repository.list()), unreachable);
     assert_eq!(kind(restore(&repository, &backup)), unreachable);
     assert!(files(&directory, "").is_empty());

@@ -47,7 +47,7 @@ pub fn manifest(vm: &str) -> Manifest {
 
 /// A writer that has uploaded `data`, and not committed.
 pub fn upload(repository: &Repository, data: &[u8]) -> Result<Writer> {
-    let mut writer = repository.writer(0)?;
+    let mut writer = repository.writer(None)?;
     let file = writer.start_file(DISK, data.len() as u64, None)?;
     for (chunk, n) in data.chunks(CHUNK_BYTES).zip(0..) {
         writer.put(file, n, chunk.to_vec())?;
