@@ -161,14 +161,15 @@ impl NewVolumes {
         volume: Volume,
         vm: Option<&Spec>,
     ) -> Result<Target, Error> {
-        self.add_with(role, (volume, Keying::ByStorage), vm).await
+        self.add_with(role, volume, Keying::ByStorage, vm).await
     }
 
     /// Like `add`, for a volume whose encryption does not only depend on its storage.
     pub async fn add_with(
         &mut self,
         role: &str,
-        (volume, keying): (Volume, Keying),
+        volume: Volume,
+        keying: Keying,
         vm: Option<&Spec>,
     ) -> Result<Target, Error> {
         let stem = volume.name.clone();

@@ -78,7 +78,7 @@ pub async fn change(
         follow_copy(task, step, &worker, started).await.map(|it| it.total_bytes)
     };
     match task {
-        Some(task) => task.despite_last_leader(attempt).await,
+        Some(task) => task.retry_while_locked(attempt).await,
         None => attempt().await,
     }
 }

@@ -220,7 +220,7 @@ pub async fn write_disk(
     let volume = new_volumes::volume(VolumeKind::Disk, &disk.name, &disk.storage, &origin);
     let role = format!("disk {place} from {source}");
     let volume = Volume { bytes, pool: disk.pool.clone(), ..volume };
-    let target = new.add_with(&role, (volume, Keying::new_if(disk.encrypt)), vm).await?;
+    let target = new.add_with(&role, volume, Keying::new_if(disk.encrypt), vm).await?;
     let content = if source.is_empty() {
         Content::Empty { bytes: disk.bytes }
     } else if disk.bytes == 0 {

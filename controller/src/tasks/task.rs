@@ -219,7 +219,7 @@ impl Task {
 
     /// Runs `write`, and retries it while the node refuses because a call from the previous leader may still have the
     /// file locked.
-    pub async fn despite_last_leader<T, F>(&self, write: impl Fn() -> F) -> Result<T, Error>
+    pub async fn retry_while_locked<T, F>(&self, write: impl Fn() -> F) -> Result<T, Error>
     where
         F: Future<Output = Result<T, Error>>,
     {

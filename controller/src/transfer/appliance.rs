@@ -236,7 +236,7 @@ impl Import<'_> {
         };
         // Only the conversion shows whether the OVA contains the ISO for its CD drive. If it does not, the volume that
         // was recorded for the ISO stays unfinished, and the leader removes it.
-        let whole = task.despite_last_leader(convert).await?;
+        let whole = task.retry_while_locked(convert).await?;
         let whole = v1::Appliance { disk_count, ..whole };
         let Plan { mut vm, extras, has_cd, warnings, .. } = plan(whole)?;
         for (disk, target) in

@@ -94,7 +94,7 @@ async fn write_ova(
             }
             stored_bytes(&target).await
         };
-        let (bytes, path) = (task.despite_last_leader(write).await?, target.file.path.clone());
+        let (bytes, path) = (task.retry_while_locked(write).await?, target.file.path.clone());
         controller.state().check_unchanged(copied).map_err(refusal)?;
         new.finished.insert(path.clone(), bytes);
         let volume = Some(as_finished(controller, &requester.scope, &new, &path)?);

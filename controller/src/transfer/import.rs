@@ -207,7 +207,7 @@ impl Import<'_> {
                 Some(header) => {
                     take_attempts(&self.task.controller, self.task, &source.path, header).await?
                 }
-                None => self.task.despite_last_leader(|| self.fetch(&source)).await?,
+                None => self.task.retry_while_locked(|| self.fetch(&source)).await?,
             }
             self.task.note(Step::new(STORED, &())).await?;
         }
@@ -227,7 +227,7 @@ impl Import<'_> {
             }
             Ok(())
         };
-        self.task.despite_last_leader(convert).await?;
+        self.task.retry_while_locked(convert).await?;
         let may_pad = upload.is_some_and(|it| it.pad || self.request.format == "raw");
         if !may_pad && !stored_bytes(&target).await?.is_multiple_of(SECTOR_BYTES) {
             let remedy = if upload.is_some() {

@@ -274,7 +274,7 @@ async fn copy_vm(
                 let bytes = known.as_ref().map_or(0, |known| known.bytes);
                 let volume = new_volumes::for_vm(volume, &clone, bytes);
                 let keying = Keying::new_if(is_encrypted(&disk.path));
-                let target = new.add_with(&file, (volume, keying), Some(&clone.spec)).await?;
+                let target = new.add_with(&file, volume, keying, Some(&clone.spec)).await?;
                 let name = controller
                     .state()
                     .catalog

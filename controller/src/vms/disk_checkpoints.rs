@@ -137,7 +137,7 @@ async fn copy_disks(
                 let file = nvram_copy(&vm.spec.name, &task.suffix(), key);
                 new.add_at(&path, volume, Some(&vm.spec), |_| Ok(file)).await?
             } else {
-                new.add_with(&path, (volume, Keying::Same(key)), Some(&vm.spec)).await?
+                new.add_with(&path, volume, Keying::Same(key), Some(&vm.spec)).await?
             };
             new.fill(target, Content::CopyOf(&path), &copying(controller, &path)).await?
         };
@@ -302,7 +302,7 @@ impl Staged {
             follow_copy(Some(task), &copying(&task.controller, &self.disk), &self.worker, started)
                 .await
         };
-        task.despite_last_leader(copy).await.map(drop)
+        task.retry_while_locked(copy).await.map(drop)
     }
 
     /// Removes the temporary copy that an earlier revert may have left, once per task. Otherwise this task would

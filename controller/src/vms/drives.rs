@@ -62,7 +62,7 @@ pub async fn write_nvram(
     let volume = new_volumes::volume(VolumeKind::Nvram, &vm.spec.name, &storage, "");
     let volume = new_volumes::for_vm(volume, vm, NVRAM_BYTES);
     let keying = Keying::new_if(vm.has_encrypted_disk());
-    let target = new.add_with("the NVRAM", (volume, keying), Some(&vm.spec)).await?;
+    let target = new.add_with("the NVRAM", volume, keying, Some(&vm.spec)).await?;
     let path = new.fill(target, Content::Empty { bytes: NVRAM_BYTES }, "").await?;
     Ok(path.into())
 }

@@ -178,7 +178,9 @@ impl Step {
             Work::CreateVm(new) => {
                 let NewVm { draft, growths: of_its_disks } = *new;
                 growths = of_its_disks;
-                drop(vm::provision(session, cluster, draft, (false, false)).await?);
+                drop(
+                    vm::provision(session, cluster, draft, vm::ProvisionOptions::default()).await?,
+                );
                 *has_changed = true;
             }
             Work::ChangeVm(mut change) => {

@@ -40,7 +40,13 @@ pub async fn create(session: &Session<'_>, args: &CreateArgs) -> Result<(), Fail
         return finish(session, &cluster, reply).await;
     }
     let settings = draft.cloud_init.clone().unwrap_or_default();
-    let done = provision(session, &cluster, draft, (args.start, session.global.detach)).await?;
+    let done = provision(
+        session,
+        &cluster,
+        draft,
+        ProvisionOptions { start: args.start, detach: session.global.detach },
+    )
+    .await?;
     conclude(session, &cluster, &name, &done, args.start, &settings).await
 }
 
@@ -54,13 +60,20 @@ fn warn_of_quarantine(session: &Session<'_>, reply: &v1::VmReply) {
     }
 }
 
+#[derive(Clone, Copy, Default)]
+pub struct ProvisionOptions {
+    pub start: bool,
+    pub detach: bool,
+}
+
 /// Creates a VM with its managed disks.
 pub async fn provision(
     session: &Session<'_>,
     cluster: &Cluster,
     draft: Draft,
-    (start, detach): (bool, bool),
+    options: ProvisionOptions,
 ) -> Result<v1::WorkProgress, Failure> {
+    let ProvisionOptions { start, detach } = options;
     if let Some(warning) = draft.cloud_init.as_ref().and_then(seed_warning) {
         session.output.warning(&warning);
     }

@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use tonic::{Code, Response, Status};
 
 pub(super) use self::configure::create_disk_for;
-pub(super) use self::create::provision;
+pub(super) use self::create::{ProvisionOptions, provision};
 pub(super) use self::delete::lacks_blocks;
 use self::power::Verb;
 pub(super) use self::resolve::create_request;

@@ -221,7 +221,7 @@ pub(super) async fn write_files(
             let write = || async {
                 Mover::on(controller, &node, access, job.clone()).await?.drain(relay).await
             };
-            task.despite_last_leader(write).await?;
+            task.retry_while_locked(write).await?;
             task.note(Step::new(written, &())).await?;
         }
         done_bytes += bytes;
@@ -295,7 +295,7 @@ async fn add_volumes(
             Keying::Same(None)
         };
         let volume = new_volumes::for_vm(volume, vm, bytes);
-        let target = new.add_with(&file.name, (volume, keying), Some(&vm.spec)).await?.file;
+        let target = new.add_with(&file.name, volume, keying, Some(&vm.spec)).await?.file;
         *paths(&mut vm.spec)[index] = target.path.clone().into();
         new.finished.insert(target.path.clone(), bytes);
         let on_demand = file.is_writable && file.kind == VolumeKind::Disk && is_instant(request);

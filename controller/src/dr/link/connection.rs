@@ -39,8 +39,8 @@ pub type Client = SiteLinkClient<Channel>;
 #[derive(Clone, Default)]
 pub struct Contact {
     pub reachable: bool,
-    /// Why the site is unreachable; empty if it is reachable or has not been contacted yet.
-    pub problem: String,
+    /// Why the site is unreachable; `None` if it is reachable or has not been contacted yet.
+    pub problem: Option<String>,
     /// When the site last answered.
     pub last_seen_ms: Option<u64>,
     pub round_trip_us: u64,
@@ -298,15 +298,14 @@ pub(super) fn note_contact(controller: &Controller, site: ClusterId, result: Res
             if !contact.reachable {
                 tracing::info!(%site, "the site is reachable");
             }
-            *contact =
-                Contact { reachable: true, problem: String::new(), last_seen_ms, round_trip_us };
+            *contact = Contact { reachable: true, problem: None, last_seen_ms, round_trip_us };
         }
         Err(error) => {
-            if contact.problem.is_empty() {
+            if contact.problem.is_none() {
                 tracing::warn!(%site, problem = error.message(), "the site is unreachable");
             }
             contact.reachable = false;
-            error.message().clone_into(&mut contact.problem);
+            contact.problem = Some(error.message().to_owned());
         }
     }
 }

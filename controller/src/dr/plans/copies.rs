@@ -233,8 +233,7 @@ impl Run<'_> {
                 let role = format!("{}/{}", stored.vm_id, file.name);
                 // The journal is applied to the copy as it is stored.
                 let keying = Keying::Same(file.file.as_ref().and_then(|it| KeyId::of(&it.path)));
-                let target =
-                    new.add_with(&role, (volume, keying), Some(&original.spec)).await?.file;
+                let target = new.add_with(&role, volume, keying, Some(&original.spec)).await?.file;
                 new.finished.insert(target.path.clone(), file.bytes);
                 paths.insert(file.name.clone(), target.path.clone());
                 targets.insert(role, target);
@@ -245,7 +244,7 @@ impl Run<'_> {
         if self.task.recall::<()>(&step).is_none() {
             let copied = self
                 .task
-                .despite_last_leader(|| self.copy_point(turn, group, targets.clone()))
+                .retry_while_locked(|| self.copy_point(turn, group, targets.clone()))
                 .await;
             copied.map_err(|error| about(&replication.name, &error))?;
             self.task.note(Step::new(step, &())).await?;

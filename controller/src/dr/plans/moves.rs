@@ -340,7 +340,7 @@ impl Run<'_> {
         let contact = link::contact(self.controller, replication.peer);
         // A new leader that has not contacted the site yet has `reachable` false and no `problem`. That does not mean
         // that the link is down.
-        let is_cut_off = !contact.reachable && !contact.problem.is_empty();
+        let is_cut_off = !contact.reachable && contact.problem.is_some();
         let problem = match (&replication.role, other.filter(is_running)) {
             (_, Some(other)) => format!("recovery plan {other} is moving it; wait for its end"),
             (Role::Replica, _) if self.mode == Mode::Switchover && is_cut_off => format!(

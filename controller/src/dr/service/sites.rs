@@ -104,7 +104,7 @@ fn describe_site(controller: &Arc<Controller>, state: &State, site: &Site) -> v1
         cluster_id: site.id.to_string(),
         addresses: site.addresses.clone(),
         reachable: contact.reachable,
-        problem: contact.problem,
+        problem: contact.problem.unwrap_or_default(),
         heard_ms: contact.last_seen_ms.unwrap_or(0),
         round_trip_us: contact.round_trip_us,
         quota_bytes: site.quota_bytes,
