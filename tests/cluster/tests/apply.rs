@@ -144,6 +144,15 @@ async fn apply_is_idempotent_and_applies_edits() -> anyhow::Result<()> {
 
     std::fs::write(&file, second.replace("32M", "16M"))?;
     bell.refused(&apply, 4, &["cannot shrink"]).await?;
+    let mistyped =
+        "[[vms]]\nname = 'one'\nmemory = 64\ndisks = [{ name = 'dta' }, { size = '1M' }]";
+    std::fs::write(
+        &file,
+        mistyped.replace("{ name = 'dta' }, { size = '1M' }", "{ size = '8M' }"),
+    )?;
+    bell.text(&["apply", "-f", &file, "--yes"]).await?;
+    std::fs::write(&file, mistyped)?;
+    bell.refused(&apply, 3, &["no disk `dta`"]).await?;
     std::fs::write(&file, "[[vms]]\nname = \"db\"\nstate = \"absent\"\n")?;
     bell.text(&["apply", "-f", &file, "--yes"]).await?;
     bell.refused(&["vm", "show", "db"], 3, &[]).await?;

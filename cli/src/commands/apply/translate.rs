@@ -5,13 +5,13 @@
 
 use bellwether_planner::{
     AttachedDisk, Cd, CurrentVm, DiskId, DiskOptions, MachineRevision, Options, Place, Plan, Power,
-    Size, Volume, WantedDisk, WantedNic, WantedVm, Wording, spelled_out,
+    Problem, Size, Volume, WantedDisk, WantedNic, WantedVm, Wording, spelled_out,
 };
 use bellwether_proto::v1;
 use bellwether_types::vm::settings::{Value, table};
 use bellwether_types::vm::{DiskBus, Hardware};
 
-use super::devices::{Known, nic_args};
+use super::devices::{Devices, Known, nic_args};
 use super::vms::next_spec;
 use crate::exit::{Exit, Failure};
 use crate::parse::{DiskArg, DiskSource, NicArg};
@@ -32,6 +32,10 @@ pub fn plan(
     let current = current_vm(vm, draft, known)?;
     let plan = bellwether_planner::plan(&wanted, &current, OPTIONS);
     if let Some(problem) = plan.problems.first() {
+        // A mistyped name pairs the other entries with the wrong disks, so report the name instead.
+        if matches!(problem, Problem::Shrinking { .. } | Problem::SectorSize { .. }) {
+            Devices::of(&plan, draft, known)?;
+        }
         let remedy = problem.remedy(OPTIONS.wording);
         return Err(Failure::new(Exit::Conflict, problem.to_string()).remedy(remedy));
     }
