@@ -47,7 +47,7 @@ impl Default for WebConfig {
     }
 }
 
-/// What is wrong with the section `[web]`.
+/// An error in the section `[web]`.
 #[derive(Debug, thiserror::Error)]
 pub enum WebConfigError {
     #[error("set both `certificate` and `key`, or neither")]

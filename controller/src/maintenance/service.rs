@@ -135,8 +135,8 @@ async fn maintenance_plan(
     let nodes: Vec<Node> =
         wanted.hosts.iter().filter_map(|id| state.nodes.get(id).cloned()).collect();
     let mut warnings = maintenance_warnings(controller, &state, wanted);
-    let (ids, now): (Vec<_>, _) =
-        (nodes.iter().map(|it| it.id).collect(), controller.clock.now_ms());
+    let ids: Vec<_> = nodes.iter().map(|it| it.id).collect();
+    let now = controller.clock.now_ms();
     let drains = tokio::task::spawn_blocking(move || {
         let (begun, mut drains) = (Instant::now(), Vec::new());
         for drain in rolling::plan_hosts(&state, &timing, &ids, now) {

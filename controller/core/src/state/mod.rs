@@ -377,6 +377,7 @@ pub struct Vm {
     pub quick_reboots: u32,
     /// No automatic start before this time.
     pub retry_at: u64,
+    /// When a task of the VM last began or advanced, by the leader's clock. A pause does not change it.
     pub changed_at: u64,
     pub rules: VmRules,
     /// The times of the VM's automatic restarts within the period of its restart limit, the newest last.

@@ -58,9 +58,8 @@ pub fn backups(controller: &Arc<Controller>) -> Vec<Attention> {
 pub fn sites(controller: &Arc<Controller>) -> Vec<Attention> {
     let (state, mut items) = (controller.state(), Vec::new());
     for site in state.dr.sites.values() {
-        let (name, problem) =
-            (&site.name, contact(controller, site.id).problem.unwrap_or_default());
-        if !problem.is_empty() {
+        let name = &site.name;
+        if let Some(problem) = contact(controller, site.id).problem {
             let text = format!("Site {name} is unreachable: {problem}");
             let remedy =
                 format!("Check the link and its controllers; see `bell site show {name}`.");
