@@ -203,7 +203,8 @@ impl Observed {
 
 impl Discrepancies {
     fn of(node: NodeId, report: &NodeReport, state: &State) -> Self {
-        let (mut doubts, mut alive) = (Self::default(), Vec::with_capacity(report.vms.len()));
+        let mut doubts = Self::default();
+        let mut alive = Vec::with_capacity(report.vms.len());
         // Every running VM is reported twice a second, so this loop must be fast. A VM whose report matches
         // `state.index` is not looked up in `state.vms`.
         for seen in &report.vms {
@@ -222,7 +223,9 @@ impl Discrepancies {
             }
             if state.blocking_task(vm).is_none() {
                 doubts.held.extend(held(seen, vm));
-                doubts.asked.extend(is_asked_otherwise(seen, vm).then_some(vm.id));
+                if is_asked_otherwise(seen, vm) {
+                    doubts.asked.insert(vm.id);
+                }
             }
         }
         alive.sort_unstable();
@@ -245,8 +248,8 @@ fn is_runner(node: NodeId, seen: &VmReport, vm: &Vm) -> bool {
 }
 
 fn is_asked_otherwise(seen: &VmReport, vm: &Vm) -> bool {
-    let balloon = seen.balloon.filter(|_| life(seen.state) == Seen::Alive);
-    balloon.is_some_and(|balloon| vm.spec.asked_back_mib() << 20 != balloon.target)
+    let Some(balloon) = seen.balloon else { return false };
+    life(seen.state) == Seen::Alive && vm.spec.asked_back_mib() << 20 != balloon.target
 }
 
 /// Compares the reported reason for a guest's pause with the recorded one. If they differ, returns the VM's ID and the
@@ -261,7 +264,10 @@ fn held(seen: &VmReport, vm: &Vm) -> Option<(VmId, Option<String>)> {
         VmState::Running | VmState::Paused => None,
         _ => return None,
     };
-    (vm.held_for() != now.as_deref()).then_some((seen.vm, now))
+    if vm.held_for() == now.as_deref() {
+        return None;
+    }
+    Some((seen.vm, now))
 }
 
 /// The observed status of one incarnation of a VM.

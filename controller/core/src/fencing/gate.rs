@@ -38,13 +38,17 @@ pub fn due(state: &State, observed: &Observed, now: u64) -> Vec<(NodeId, Turn)> 
 /// Whether a node's access to the storage must be blocked or unblocked; `None` if neither. Call this again just before
 /// acting, because the node may have returned.
 pub fn wanted(state: &State, observed: &Observed, node: NodeId) -> Option<Turn> {
-    let (node, gate) = (state.nodes.get(&node)?, observed.gates.get(&node)?);
+    let gate = observed.gates.get(&node)?;
+    let node = state.nodes.get(&node)?;
     let is_proven_off = matches!(node.liveness, Liveness::Fenced { .. });
     if gate.is_off() {
-        may_open(observed, node).then_some(Turn::Open)
-    } else {
-        (is_proven_off && observed.leader_timing.is_some()).then_some(Turn::Shut)
+        if may_open(observed, node) {
+            return Some(Turn::Open);
+        }
+    } else if is_proven_off && observed.leader_timing.is_some() {
+        return Some(Turn::Shut);
     }
+    None
 }
 
 /// Whether a node's storage access can be unblocked. The node must be online and run no stray VMM, because another node

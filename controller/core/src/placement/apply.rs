@@ -89,5 +89,8 @@ pub(crate) fn count_failure(migration: &Task, failures: &mut u32) -> Option<Stri
     if migration.is_cancelled {
         return Some(format!("its migration was {error}"));
     }
-    (*failures >= FAILURES_MAX).then(|| format!("{failures} migrations failed, the last: {error}"))
+    if *failures < FAILURES_MAX {
+        return None;
+    }
+    Some(format!("{failures} migrations failed, the last: {error}"))
 }

@@ -38,7 +38,7 @@ impl Vm {
     /// The CPU that the guest has seen, if it runs or its memory is saved.
     fn seen_cpu(&self) -> Option<&Processor> {
         let lives = matches!(self.place, Place::Runner(_) | Place::Sealed { .. });
-        self.shown.as_ref().filter(|_| lives)
+        if lives { self.shown.as_ref() } else { None }
     }
 
     pub(crate) fn cpu_need(&self, version: u32) -> Need<'_> {

@@ -121,9 +121,9 @@ impl State {
         if !self.policy.enforce_rules {
             return format!("{migrate}, or run `bell cluster set --enforce-rules on`");
         }
-        match detailed.then(|| why_not_enforced(self, vm, violation, now)).flatten() {
-            Some(why) => format!("the cluster cannot correct this yet: {why}"),
-            None => "the cluster corrects this by live migration".to_owned(),
+        if detailed && let Some(why) = why_not_enforced(self, vm, violation, now) {
+            return format!("the cluster cannot correct this yet: {why}");
         }
+        "the cluster corrects this by live migration".to_owned()
     }
 }

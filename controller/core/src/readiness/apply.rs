@@ -19,9 +19,9 @@ impl State {
         match change {
             ReadinessChange::NoteFindings { findings } => self.note_findings(findings),
             ReadinessChange::Announce { protection, lost, regained, ended } => {
-                ended
-                    .into_iter()
-                    .for_each(|vm| _ = self.readiness.announced.remove(&(vm, protection)));
+                for vm in ended {
+                    self.readiness.announced.remove(&(vm, protection));
+                }
                 self.announce_lost(at, protection, lost);
                 self.announce_regained(at, protection, regained);
                 Outcome::Done
@@ -51,13 +51,17 @@ impl State {
             let mut nodes = all.remove(&vm).unwrap_or_default();
             let old = nodes.remove(&node);
             count -= usize::from(old.is_some());
-            let new = problem.filter(|_| count < FINDINGS_MAX);
+            let new = if count < FINDINGS_MAX { problem } else { None };
             count += usize::from(new.is_some());
             if old != new {
                 outcome = Outcome::Done;
             }
-            nodes.extend(new.map(|problem| (node, problem)));
-            all.extend((!nodes.is_empty()).then_some((vm, nodes)));
+            if let Some(problem) = new {
+                nodes.insert(node, problem);
+            }
+            if !nodes.is_empty() {
+                all.insert(vm, nodes);
+            }
         }
         outcome
     }
@@ -87,7 +91,9 @@ impl State {
                         EventSubject::vm(vm),
                         format!("VM {} {one}", self.vm_name(vm)),
                     );
-                    if let Some(event) = self.events.back_mut().filter(|_| !cause.is_empty()) {
+                    if !cause.is_empty()
+                        && let Some(event) = self.events.back_mut()
+                    {
                         event.summary = Some(event.text.clone());
                         event.text = format!("{}: {cause}", event.text);
                     }
@@ -97,7 +103,9 @@ impl State {
             let names = vms.iter().take(NAMED_MAX).map(|(vm, _)| self.vm_name(*vm));
             let text = format!("the VMs {} {many}", list_some(names, vms.len(), ", "));
             self.event(at, level, EventSubject::default(), text);
-            self.events.back_mut().into_iter().for_each(|event| event.pool.clone_from(&pool));
+            if let Some(event) = self.events.back_mut() {
+                event.pool = pool;
+            }
         }
     }
 }

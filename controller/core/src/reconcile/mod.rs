@@ -91,10 +91,12 @@ fn begin(vm: &Vm, need: Need, node: Option<NodeId>) -> Change {
 /// already. Only a report from the runner's node counts, because a dead node's last report can describe a guest that
 /// now runs elsewhere.
 fn held(state: &State, node: NodeId, id: VmId, why: Option<&str>) -> Option<Change> {
-    let runs_there = |vm: &&Vm| vm.place.runner().is_some_and(|runner| runner.node == node);
-    let vm =
-        state.vms.get(&id).filter(|vm| state.blocking_task(vm).is_none()).filter(runs_there)?;
-    (vm.held_for() != why).then(|| Change::GuestHeld { vm: id, node, why: why.map(str::to_owned) })
+    let vm = state.vms.get(&id)?;
+    let runs_there = vm.place.runner().is_some_and(|runner| runner.node == node);
+    if state.blocking_task(vm).is_some() || !runs_there || vm.held_for() == why {
+        return None;
+    }
+    Some(Change::GuestHeld { vm: id, node, why: why.map(str::to_owned) })
 }
 
 /// The command that lifts a node's quarantine, if it has expired.
@@ -103,7 +105,10 @@ fn served(state: &State, node: &Node, now: u64) -> Option<Change> {
     // An earlier leader whose clock was ahead may have set `until` too far in the future. So the quarantine also counts
     // as expired if the remaining time exceeds the configured period.
     let over = until <= now || until - now > state.settings.quarantine_s * 1_000;
-    over.then(|| Change::LiftQuarantine { node: node.id, by: Actor::Cluster.into() })
+    if !over {
+        return None;
+    }
+    Some(Change::LiftQuarantine { node: node.id, by: Actor::Cluster.into() })
 }
 
 /// Whether a node is still silent for long enough to be marked as unknown. Used to recheck a planned `NodeUnknown`.
@@ -127,13 +132,22 @@ fn silence(
     now: u64,
     node: &Node,
 ) -> Option<Change> {
-    let boot_id = node.boot_id.filter(|_| node.liveness == Liveness::Online)?;
+    if node.liveness != Liveness::Online {
+        return None;
+    }
+    let boot_id = node.boot_id?;
     let is_lost =
         !observed.nodes.contains_key(&node.id) && observed.lost_with_leader == Some(node.id);
-    let earliest = observed.last_earlier_grant.filter(|_| is_lost).unwrap_or(leading_since);
+    let earliest = match observed.last_earlier_grant {
+        Some(granted_at) if is_lost => granted_at,
+        _ => leading_since,
+    };
     let last_seen = observed.silent_since(node.id, earliest);
     let silent = now.saturating_sub(last_seen) > timing.suspect_after_ms;
-    silent.then_some(Change::NodeUnknown { node: node.id, boot_id })
+    if !silent {
+        return None;
+    }
+    Some(Change::NodeUnknown { node: node.id, boot_id })
 }
 
 /// The task that a VM needs, if any. The VM must have no task that would block a new one.
@@ -164,12 +178,13 @@ fn needed(
             false if crate::storage::disk_move::awaits_decision(state, observed, vm) => {
                 Some(Need::new(TaskKind::MoveDisk, "an interrupted move has to be concluded"))
             }
-            false => ended(observed, vm, runner, leading_since, now).then(|| {
+            false if ended(observed, vm, runner, leading_since, now) => {
                 let node = state.node_name(runner.node);
                 let continues = standby::plan::continues(observed, vm);
                 let kind = if continues { TaskKind::Failover } else { TaskKind::Settle };
-                Need::new(kind, format!("{node} reports that its VMM has exited"))
-            }),
+                Some(Need::new(kind, format!("{node} reports that its VMM has exited")))
+            }
+            false => None,
         },
         Place::Revoked(runner) => Some(Need::new(TaskKind::Failover, loss(state, runner))),
         Place::Stopped | Place::Sealed { .. } if state.is_shut_down() => None,

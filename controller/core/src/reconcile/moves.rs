@@ -64,12 +64,16 @@ fn obstacle(state: &State, vm: &Vm, now: u64) -> Option<String> {
     if state.is_pinned_by_pause(vm) {
         return Some(format!("it is paused; resume it with `bell vm resume {name}`"));
     }
-    is_too_busy(vm, now).then(|| too_fast(vm))
+    if is_too_busy(vm, now) {
+        return Some(too_fast(vm));
+    }
+    None
 }
 
 /// Why a drain cannot migrate a running VM off its node, or `None` if it can.
 pub(crate) fn why_it_stays(state: &State, vm: &Vm, now: u64) -> Option<String> {
-    let (tried, leaving) = (BTreeSet::new(), vm.runs_on());
+    let tried = BTreeSet::new();
+    let leaving = vm.runs_on();
     let request = PlacementRequest { vm, wanted: None, tried: &tried, leaving, task: vm.task };
     obstacle(state, vm, now).or_else(|| Some(Planner::new(state).choose(&request).err()?.why()))
 }
@@ -87,7 +91,10 @@ pub(crate) fn too_fast(vm: &Vm) -> String {
 fn stays(vm: &Vm, why: String) -> Option<Change> {
     let node = vm.runs_on()?;
     let is_new = vm.task.is_none() && vm.pending.is_none();
-    is_new.then_some(Change::Stays { vm: vm.id, node, why })
+    if !is_new {
+        return None;
+    }
+    Some(Change::Stays { vm: vm.id, node, why })
 }
 
 fn may_move(state: &State, vm: &Vm, now: u64) -> bool {
@@ -99,12 +106,13 @@ fn may_move(state: &State, vm: &Vm, now: u64) -> bool {
 /// Whether a migration recently gave up because the guest's dirty rate was too high. Each attempt writes all of the
 /// guest's memory, so the next attempt is delayed.
 fn is_too_busy(vm: &Vm, now: u64) -> bool {
-    let known = vm.dirtying.as_ref().filter(|_| vm.rules.pre_copy == PreCopy::GiveUp);
+    if vm.rules.pre_copy != PreCopy::GiveUp {
+        return false;
+    }
+    let Some(known) = &vm.dirtying else { return false };
     // Use `abs_diff`, because the measurement's timestamp may come from another leader's clock, and so lie in the
     // future.
-    known.is_some_and(|known| {
-        known.permyriad() >= ALL && now.abs_diff(known.at) < BUSY_GUEST_BACKOFF_MS
-    })
+    known.permyriad() >= ALL && now.abs_diff(known.at) < BUSY_GUEST_BACKOFF_MS
 }
 
 /// Whether a VM may now fail back to a more preferred owner.
@@ -151,7 +159,8 @@ impl<'a> Round<'a> {
         }
         let because = format!("{} is draining", self.state.node_name(source));
         match self.anywhere(vm) {
-            Ok(to) => self.may_begin(vm).then(|| self.begin(vm, to, because)),
+            Ok(to) if self.may_begin(vm) => Some(self.begin(vm, to, because)),
+            Ok(_) => None,
             Err(none) => stays(vm, none.why()),
         }
     }
@@ -212,13 +221,15 @@ impl<'a> Round<'a> {
             Ok(choice) => return Ok(Target { node: choice.node, is_named: false }),
             Err(none) => none,
         };
-        let nodes = self.state.nodes.keys().filter(|_| none.is_pinned());
-        let found = nodes.copied().find(|node| self.planner.accepts(vm, *node));
+        if !none.is_pinned() {
+            return Err(none);
+        }
+        let found = self.state.nodes.keys().copied().find(|node| self.planner.accepts(vm, *node));
         found.map(Target::named).ok_or(none)
     }
 
     fn begin(&mut self, vm: &'a Vm, to: Target, because: String) -> Change {
-        let wanted = to.is_named.then_some(to.node);
+        let wanted = if to.is_named { Some(to.node) } else { None };
         self.planner.take(to.node, vm);
         self.begun.insert(vm.id);
         for node in vm.runs_on().into_iter().chain(wanted) {
@@ -262,7 +273,8 @@ impl<'a> Round<'a> {
     fn group_obstacle(&self, vm: &Vm) -> Option<String> {
         let mut running = self.state.bound_to(vm).into_iter().filter(|it| it.runs_on().is_some());
         running.find_map(|other| {
-            let (name, why) = (&other.spec.name, obstacle(self.state, other, self.now)?);
+            let name = &other.spec.name;
+            let why = obstacle(self.state, other, self.now)?;
             Some(format!("VM {name} of its hard affinity group cannot migrate: {why}"))
         })
     }

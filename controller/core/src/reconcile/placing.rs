@@ -31,11 +31,17 @@ pub(super) fn placements(state: &State, observed: &Observed, now: u64) -> Vec<Ch
     waiting.extend(pausing.into_iter().filter(keeps_room).filter(needs_node));
     waiting.sort_by_key(|(_, vm)| urgency(vm));
     let mut planner = Planner::new(state).avoiding_for_takeovers(limited_to_locks(state, observed));
-    let changes = waiting.into_iter().filter_map(|(task, vm)| {
+    let mut changes = Vec::new();
+    for (task, vm) in waiting {
+        // Place a task that is not ready too, so that the planner keeps room for its VM.
         let change = place(state, &mut planner, task, vm);
-        change.filter(|_| is_ready(task, vm))
-    });
-    changes.collect()
+        if let Some(change) = change
+            && is_ready(task, vm)
+        {
+            changes.push(change);
+        }
+    }
+    changes
 }
 
 /// Whether a task is delayed only because its last attempt found locks that a dead host left. A task whose attempts
@@ -63,11 +69,10 @@ fn place<'a>(
         return Some(Change::Advance { task: task.id, step_no: task.step_no, event });
     }
     let request = PlacementRequest::of(task, vm);
-    let former = state
-        .former_node(vm)
-        .filter(|_| request.wanted.is_none() && task.kind != TaskKind::Protect);
-    let former = former.filter(|it| {
-        planner.choose(&PlacementRequest { wanted: Some(*it), ..request.clone() }).is_ok()
+    let may_return = request.wanted.is_none() && task.kind != TaskKind::Protect;
+    let former = state.former_node(vm).filter(|it| {
+        may_return
+            && planner.choose(&PlacementRequest { wanted: Some(*it), ..request.clone() }).is_ok()
     });
     let event = match (former, planner.choose(&request)) {
         (Some(node), _) => {

@@ -153,7 +153,8 @@ impl State {
     /// Forgets the checkpoints without memory that have no file left. One that lacks a file for an unfinished revert
     /// stays as lost: the file may have vanished in mid-revert, or another revert may have replaced this one.
     fn forget_missing_checkpoints(&mut self, at: u64, missing: &BTreeSet<String>) {
-        let (mut gone, mut lost) = (Vec::new(), Vec::new());
+        let mut gone = Vec::new();
+        let mut lost = Vec::new();
         for vm in self.vms.values() {
             for DiskCheckpoint { name, copies, .. } in &vm.profile.checkpoints {
                 let is_gone =
@@ -228,7 +229,8 @@ impl State {
 
     /// Keeps the files of unknown replicas from passing as usable disks, and halts the VMs that would start from them.
     fn set_replica_files_aside(&mut self, at: u64, paths: &BTreeSet<String>) {
-        let (mut used, mut unused) = (BTreeSet::new(), BTreeSet::new());
+        let mut used = BTreeSet::new();
+        let mut unused = BTreeSet::new();
         for path in paths {
             let users = Vec::from_iter(self.users_of(path).map(|vm| vm.id));
             if users.is_empty() {
@@ -294,7 +296,8 @@ impl State {
         volumes.retain(|(path, _)| !self.catalog.volumes.contains_key(path));
         // Of two disks with one name, that which a VM uses keeps it.
         volumes.sort_by_key(|(path, _)| self.users_of(path).next().is_none());
-        let (mut adopted, mut users) = (BTreeSet::new(), BTreeSet::new());
+        let mut adopted = BTreeSet::new();
+        let mut users = BTreeSet::new();
         for (path, mut volume) in volumes {
             let used_by = Vec::from_iter(self.users_of(&path).map(|vm| vm.id));
             if used_by.is_empty() && !volume.kind.is_named() {
@@ -340,13 +343,14 @@ impl State {
         while vm.checkpoint_names().any(|it| it == name) {
             name.push('_');
         }
-        let (vm_name, ext) = (vm.spec.name.clone(), &vm.spec.ext);
+        let vm_name = vm.spec.name.clone();
+        let ext = &vm.spec.ext;
         let adopted = DiskCheckpoint {
             name: name.clone(),
             at: copies.iter().map(|it| it.at).filter(|taken| *taken > 0).min().unwrap_or(at),
             by: "recovery".into(),
             copies: copies.iter().map(|it| (disk_of(vm, it), it.path.clone())).collect(),
-            secure_firmware: ext.keeps_firmware.then_some(ext.secure_boot),
+            secure_firmware: if ext.keeps_firmware { Some(ext.secure_boot) } else { None },
             is_adopted: true,
             may_be_unfinished: copies.iter().any(|it| it.may_be_unfinished),
         };
@@ -401,7 +405,8 @@ impl State {
                 continue;
             }
             let Some(vm) = self.marked_user(&path, &fill) else { continue };
-            let (id, origin) = (vm.id, vm.profile.restoring.as_ref().map(Restoring::origin));
+            let id = vm.id;
+            let origin = vm.profile.restoring.as_ref().map(Restoring::origin);
             let text = format!(
                 "recovery: disk {path} of VM {} is incomplete, and continues to be {}",
                 vm.spec.name,

@@ -60,15 +60,21 @@ pub(super) fn actual_spec(vm: &Vm, runner: &Runner, it: &Incarnation) -> Option<
     spec.ext.large_sectors.clone_from(&built.ext.large_sectors);
     spec.vcpus = spec.vcpus.max(built.vcpus.min(spec.ext.max_vcpus));
     if built.ext.added_memory_mib > spec.ext.added_memory_mib {
-        (spec.memory_mib, spec.ext.added_memory_mib) =
-            (built.memory_mib, built.ext.added_memory_mib);
+        spec.memory_mib = built.memory_mib;
+        spec.ext.added_memory_mib = built.ext.added_memory_mib;
     }
     let switched = open_move(vm, Some((runner, it))).filter(|it| it.is_switched);
     for moved in switched.iter().flat_map(|it| &it.disks) {
-        let old = spec.disks.iter_mut().filter(|disk| disk.path.as_os_str() == moved.from.as_str());
-        old.for_each(|disk| disk.path = moved.to.clone().into());
+        for disk in &mut spec.disks {
+            if disk.path.as_os_str() == moved.from.as_str() {
+                disk.path = moved.to.clone().into();
+            }
+        }
     }
-    (spec != vm.spec && spec.validate().is_ok()).then_some(spec)
+    if spec == vm.spec || spec.validate().is_err() {
+        return None;
+    }
+    Some(spec)
 }
 
 /// Updates the VM's specification with the disk moves that are missing from the replicated state. Returns the new
@@ -82,7 +88,8 @@ pub(super) fn moved_spec(vm: &Vm, moves: &[Moved]) -> Option<(Spec, String)> {
         let from_here = moves.iter().filter(is_new).filter(|it| Path::new(&it.disk.from) == path);
         from_here.max_by_key(|it| it.epoch).map(|it| Path::new(&it.disk.to))
     };
-    let (mut spec, mut notes) = (vm.spec.clone(), Vec::new());
+    let mut spec = vm.spec.clone();
+    let mut notes = Vec::new();
     for disk in &mut spec.disks {
         let targets = std::iter::successors(next(&disk.path), |path| next(path));
         if let Some(last) = targets.take(moves.len()).last() {
@@ -90,6 +97,9 @@ pub(super) fn moved_spec(vm: &Vm, moves: &[Moved]) -> Option<(Spec, String)> {
             disk.path = last.to_owned();
         }
     }
+    if notes.is_empty() {
+        return None;
+    }
     let note = format!("follows the move of disk {}", notes.join(", and of "));
-    (!notes.is_empty()).then_some((spec, note))
+    Some((spec, note))
 }

@@ -1,7 +1,7 @@
 //! Transitions of a task that is waiting for a node to be chosen. A failover may first have to wait for a fence proof
 //! against the old runner.
 
-use bellwether_types::FenceProof;
+use bellwether_types::{FenceProof, NodeId};
 
 use super::steps::is_by_guest;
 use super::transition::{Next, Transition};
@@ -12,6 +12,19 @@ use crate::tasks::task::{Attempt, Step, StepEvent, TaskKind};
 use crate::version::FACTS;
 
 impl Transition<'_> {
+    /// The record that this task places its VM on `node`.
+    pub(crate) fn placement_on(&self, node: NodeId, is_named: Option<bool>, why: String) -> Placed {
+        Placed {
+            node,
+            at: self.at,
+            task: self.task.id,
+            kind: self.task.kind,
+            by: self.task.by.clone(),
+            is_named,
+            why,
+        }
+    }
+
     pub(crate) fn choose(&mut self, event: StepEvent) -> Next {
         if matches!(event, StepEvent::Placed { .. } | StepEvent::NoNode { .. })
             && let Some(next) = self.taken_back()
@@ -48,10 +61,12 @@ impl Transition<'_> {
                     return Next::Step(Step::Choose);
                 }
                 self.say(&why);
-                let (task, kind, by) = (self.task.id, self.task.kind, self.task.by.clone());
-                let is_named = (self.state.version >= FACTS).then_some(self.task.wanted.is_some());
-                self.vm.to_place =
-                    Some(Placed { node, at: self.at, task, kind, by, is_named, why });
+                let is_named = if self.state.version >= FACTS {
+                    Some(self.task.wanted.is_some())
+                } else {
+                    None
+                };
+                self.vm.to_place = Some(self.placement_on(node, is_named, why));
                 self.choose(StepEvent::Chosen { node })
             }
             StepEvent::NoNode { reason } => self.no_node(reason),

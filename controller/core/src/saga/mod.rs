@@ -351,8 +351,10 @@ pub(crate) fn chosen_standby(state: &State, vm: &Vm) -> Option<StepEvent> {
     if state.readiness.on_full_storage.contains_key(&vm.id) {
         return None;
     }
-    let standby =
-        vm.successor().filter(|_| state.barred_in(vm, Some(TaskKind::Failover)).is_none())?;
+    let standby = vm.successor()?;
+    if state.barred_in(vm, Some(TaskKind::Failover)).is_some() {
+        return None;
+    }
     Some(StepEvent::Chosen { node: standby.vmm.node })
 }
 
@@ -380,7 +382,12 @@ fn prove(
         return Some(action);
     }
     let leased = vm.arbiter() == Arbiter::Lease;
-    let by_time = || leased.then(|| await_proof(state, observed, task, vm, old, now));
+    let by_time = || {
+        if !leased {
+            return None;
+        }
+        Some(await_proof(state, observed, task, vm, old, now))
+    };
     let Some(node) = state.nodes.get(&old.node) else { return by_time() };
     if let Some(new) = node.boot_id.filter(|boot| *boot != old.boot_id) {
         let proof = FenceProof::Rebooted { node: node.id, old: old.boot_id, new };
@@ -398,7 +405,10 @@ fn prove(
             let is_freed = !leased
                 && observed.evictions.has_freed(state, node)
                 && is_freed_by_eviction(observed, node.id, vm);
-            (!is_freed).then_some(Action::Release(Attempt { node: old.node, epoch: old.epoch }))
+            if is_freed {
+                return None;
+            }
+            Some(Action::Release(Attempt { node: old.node, epoch: old.epoch }))
         }
         Liveness::Online if asks_claim_first(state, observed, task, vm, old) => None,
         Liveness::Online => Some(ask_living(state, observed, task, vm, old)),
@@ -487,7 +497,10 @@ fn ask_living(state: &State, observed: &Observed, task: &Task, vm: &Vm, old: &Ru
 pub(crate) fn reported(observed: &Observed, vm: &Vm, runner: &Runner) -> Option<VmState> {
     let report = observed.nodes.get(&runner.node)?;
     let seen = observed.report(runner.node, vm.id, runner.epoch)?;
-    (report.boot_id == runner.boot_id).then_some(seen.state)
+    if report.boot_id != runner.boot_id {
+        return None;
+    }
+    Some(seen.state)
 }
 
 fn pre_copy(state: &State, vm: &Vm, load_at: Option<Attempt>) -> Action {
@@ -518,7 +531,8 @@ fn on_runner(vm: &Vm, action: impl FnOnce(Runner) -> Action) -> Action {
 fn revert_action(state: &State, vm: &Vm, attempt: Attempt) -> Action {
     match (&vm.place, vm.coming_back()) {
         (Place::Sealed { file, .. }, Some(checkpoint)) => {
-            let (checkpoint, file) = (checkpoint.task, file.clone());
+            let checkpoint = checkpoint.task;
+            let file = file.clone();
             on_living(state, attempt, Action::Revert { attempt, checkpoint, file })
         }
         _ => Action::Advance(StepEvent::BroughtBack),
@@ -676,7 +690,10 @@ pub(crate) fn can_claim_back(
     let (sealer, file) = live_sealer(state, vm)?;
     let was_running = matches!(task.kind, TaskKind::Migrate | TaskKind::Failover);
     let may_run = state.barred_in(vm, Some(task.kind)).is_none();
-    (was_running && may_run).then(|| (sealer.clone(), file.clone()))
+    if !was_running || !may_run {
+        return None;
+    }
+    Some((sealer.clone(), file.clone()))
 }
 
 /// The runner that sealed the VM, and the state file, if that runner's node is online in the same boot.
@@ -686,7 +703,10 @@ pub(crate) fn live_sealer<'a>(state: &State, vm: &'a Vm) -> Option<(&'a Runner, 
     };
     let node = state.nodes.get(&sealer.node)?;
     let alive = node.is_online() && node.boot_id == Some(sealer.boot_id);
-    alive.then_some((sealer, file))
+    if !alive {
+        return None;
+    }
+    Some((sealer, file))
 }
 
 /// Decides whether a task retries after an abandoned attempt. The cluster retries its own tasks indefinitely, whereas

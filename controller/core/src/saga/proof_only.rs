@@ -61,6 +61,9 @@ pub(crate) fn without_placement(
 /// in a failover that will start no guest. The specification has the VM's disks, and nothing that a node could lack: no
 /// bridge, CPU feature, PC hardware or large memory.
 pub fn proof_only_spec(vm: &Vm) -> Option<Spec> {
+    if !is_proof_only(vm) {
+        return None;
+    }
     let on_virtio = |disk: &DiskSpec| {
         let options = DiskOptions { bus: DiskBus::Virtio, ..disk.options.clone() };
         DiskSpec { options, ..disk.clone() }
@@ -70,14 +73,12 @@ pub fn proof_only_spec(vm: &Vm) -> Option<Spec> {
     if vm.spec.disks.is_empty() && vm.spec.kernel.is_none() {
         options.hardware.machine = vm.spec.options.hardware.machine;
     }
-    is_proof_only(vm).then(|| {
-        Spec::from(VmSpec {
-            disks: vm.spec.disks.iter().map(on_virtio).collect(),
-            vcpus: 1,
-            memory_mib: vm.spec.memory_mib.min(MEMORY_MIB_MAX),
-            nics: Vec::new(),
-            options,
-            ..vm.spec.base.clone()
-        })
-    })
+    Some(Spec::from(VmSpec {
+        disks: vm.spec.disks.iter().map(on_virtio).collect(),
+        vcpus: 1,
+        memory_mib: vm.spec.memory_mib.min(MEMORY_MIB_MAX),
+        nics: Vec::new(),
+        options,
+        ..vm.spec.base.clone()
+    }))
 }

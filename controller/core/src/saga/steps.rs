@@ -304,7 +304,9 @@ impl Transition<'_> {
             Some(file) => Place::Sealed { file, sealer: None },
             None => Place::Stopped,
         };
-        self.task.proof = self.task.proof.take().filter(|_| self.vm.place == Place::Stopped);
+        if self.vm.place != Place::Stopped {
+            self.task.proof = None;
+        }
     }
 
     /// Handles a node's failure to remove files. Another node is tried next, because this one may be unable to reach
@@ -374,7 +376,8 @@ impl Transition<'_> {
         self.vm.place = Place::Stopped;
         self.vm.paused = false;
         self.vm.last_proof = Some(proof);
-        self.task.exit = (self.state.version >= FACTS).then(|| VmmReason::of(&reason));
+        self.task.exit =
+            if self.state.version >= FACTS { Some(VmmReason::of(&reason)) } else { None };
         match self.task.kind {
             TaskKind::Settle => self.after_its_end(&reason),
             _ => self.vm.desired = Desired::Stopped,

@@ -15,7 +15,10 @@ pub(super) fn hold(
     vm: &Vm,
     old: &Runner,
 ) -> Option<Action> {
-    let node = state.nodes.get(&old.node).filter(|_| state.holds_failover(vm.id, old))?;
+    let node = state.nodes.get(&old.node)?;
+    if !state.holds_failover(vm.id, old) {
+        return None;
+    }
     let has_rebooted = node.boot_id != Some(old.boot_id);
     if has_rebooted && vm.desired == Desired::Stopped {
         return None;
@@ -53,12 +56,17 @@ pub(super) fn await_runner(state: &State, task: &Task, vm: &Vm, lost: &Runner) -
     if !is_stranded(state, task) {
         return Action::Wait { until: u64::MAX };
     }
-    let commands = [
-        state.is_shut_down().then(|| "`bell cluster start`".to_owned()),
-        state.ha.get(None).map(|_| "`bell cluster ha on`".to_owned()),
-        state.ha.get(Some(vm.id)).map(|_| format!("`bell cluster ha on --vm {}`", vm.spec.name)),
-    ];
-    let commands = Vec::from_iter(commands.into_iter().flatten()).join(" and ");
+    let mut commands = Vec::new();
+    if state.is_shut_down() {
+        commands.push("`bell cluster start`".to_owned());
+    }
+    if state.ha.get(None).is_some() {
+        commands.push("`bell cluster ha on`".to_owned());
+    }
+    if state.ha.get(Some(vm.id)).is_some() {
+        commands.push(format!("`bell cluster ha on --vm {}`", vm.spec.name));
+    }
+    let commands = commands.join(" and ");
     let node = state.node_name(lost.node);
     let reason = format!(
         "{STRANDED}{node} is unreachable and may have resumed the guest, so no other node can run it without \

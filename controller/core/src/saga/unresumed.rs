@@ -35,7 +35,10 @@ fn was_to_resume<'a>(state: &'a State, vm: &Vm, old: &Runner) -> Option<&'a Stat
     let failed = |task: &&Task| task.vm == vm.id && matches!(task.outcome, Some(Err(_)));
     state.tasks.values().rev().filter(failed).find_map(|task| match &task.step {
         Step::Activate { attempt, file: Some(file), .. } | Step::Resume { attempt, file, .. } => {
-            (attempt.epoch == old.epoch && !file.is_direct()).then_some(file)
+            if attempt.epoch != old.epoch || file.is_direct() {
+                return None;
+            }
+            Some(file)
         }
         _ => None,
     })

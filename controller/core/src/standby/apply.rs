@@ -7,7 +7,7 @@ use super::{FaultTolerance, Standby, Unprotected};
 use crate::apply::EventSubject;
 use crate::command::Outcome;
 use crate::saga::transition::{Next, Transition};
-use crate::state::{Level, Place, Placed, Runner, State, Vm};
+use crate::state::{Level, Place, Runner, State, Vm};
 use crate::tasks::task::{Attempt, Step, StepEvent, Task, TaskKind};
 
 /// A standby that is lost sooner than this counts as a failure, which delays the next one.
@@ -23,10 +23,13 @@ impl Basis {
         let setting = Some(vm.profile.fault_tolerance).filter(|it| it.is_on())?;
         let mut spec = vm.spec.clone();
         // No VMM depends on these, and the leader sets the balloon again after a takeover.
-        (spec.name, spec.possible_owners, spec.priority) = Default::default();
+        spec.name.clear();
+        spec.possible_owners.clear();
+        spec.priority = Default::default();
         spec.options.memory_target_mib = None;
         // The leader copies these from the running VMM, and only a boot reads them.
-        (spec.ext.keeps_firmware, spec.ext.clock_offset_minutes) = Default::default();
+        spec.ext.keeps_firmware = false;
+        spec.ext.clock_offset_minutes = 0;
         Some(Self(setting, spec))
     }
 }
@@ -54,7 +57,8 @@ impl State {
         if before.is_none() && vm.standby.is_none() && vm.unprotected.is_none() {
             return;
         }
-        let (basis, task) = (Basis::of(vm), vm.task.and_then(|task| self.tasks.get(&task)));
+        let basis = Basis::of(vm);
+        let task = vm.task.and_then(|task| self.tasks.get(&task));
         let is_outdated = basis.is_none() || basis != before;
         let mut vm = vm.clone();
         if basis.is_none() || vm.place.runner().is_none() {
@@ -72,8 +76,11 @@ impl State {
                 matches!(task.step, Step::Activate { .. })
             }
             (Place::Runner(runner), _) if runner.epoch == standby.primary && basis.is_some() => {
-                let operation = task.filter(|it| suspends(it.kind)).map(|it| it.kind.noun());
-                suspended_for = operation.or(is_outdated.then_some("change of its settings"));
+                suspended_for = match task {
+                    Some(task) if suspends(task.kind) => Some(task.kind.noun()),
+                    _ if is_outdated => Some("change of its settings"),
+                    _ => None,
+                };
                 suspended_for.is_none()
             }
             _ => false,
@@ -88,7 +95,8 @@ impl State {
                 false,
             );
         }
-        let (name, task) = (vm.spec.name.clone(), vm.task);
+        let name = vm.spec.name.clone();
+        let task = vm.task;
         self.vms.insert(id, vm);
         if let Some(text) = suspension {
             let text = format!("the fault tolerance of VM {name} is {text}; a new standby follows");
@@ -147,8 +155,10 @@ impl Transition<'_> {
             }
             (Step::Protect(_), StepEvent::Protected, Some((primary, boot_id))) => {
                 let vmm = Runner { node: attempt.node, epoch: attempt.epoch, boot_id };
-                let (primary, failures) = (primary.epoch, self.vm.standby_failures());
-                let (task, since) = (self.task.id, self.at);
+                let primary = primary.epoch;
+                let failures = self.vm.standby_failures();
+                let task = self.task.id;
+                let since = self.at;
                 self.vm.standby = Some(Standby { vmm, primary, task, since, failures });
                 self.vm.unprotected = None;
                 let node = self.state.node_name(attempt.node);
@@ -176,14 +186,13 @@ impl Transition<'_> {
     /// Sends a failover to the VM's standby, if it has one.
     pub(crate) fn turn_to_standby(&mut self) -> Option<Next> {
         let attempt = self.vm.successor()?.attempt();
-        let (node, why) = (attempt.node, "its standby there continues the guest".to_owned());
+        let node = attempt.node;
         if self.task.destination.replace(node).is_none() {
             let name = self.state.node_name(node);
             self.say(format!("the standby on {name} takes over, epoch {}", attempt.epoch));
         }
-        let (task, kind, by) = (self.task.id, self.task.kind, self.task.by.clone());
-        let is_named = Some(false);
-        self.vm.to_place = Some(Placed { node, at: self.at, task, kind, by, is_named, why });
+        let why = "its standby there continues the guest".to_owned();
+        self.vm.to_place = Some(self.placement_on(node, Some(false), why));
         self.vm.to_show.clone_from(&self.vm.shown);
         Some(Next::Step(Step::TakeOver(attempt)))
     }

@@ -129,10 +129,11 @@ pub fn obstacle(vm: &Vm) -> Option<&'static str> {
 /// Refuses new rules and hardware that would rule out the standby of a fault-tolerant VM.
 pub(crate) fn check_kept(vm: &Vm, next: &Vm, changes: &[HardwareChange]) -> Result<(), Rejection> {
     let is_possible = vm.profile.fault_tolerance.is_on() && obstacle(vm).is_none();
-    let why = is_possible.then(|| obstacle(&changed(next, changes))).flatten();
-    let refusal =
-        |why| Rejection::conflict(format!("{why}; run `bell vm unprotect {}` first", vm.spec.name));
-    why.map(refusal).map_or(Ok(()), Err)
+    if is_possible && let Some(why) = obstacle(&changed(next, changes)) {
+        let text = format!("{why}; run `bell vm unprotect {}` first", vm.spec.name);
+        return Err(Rejection::conflict(text));
+    }
+    Ok(())
 }
 
 /// Whether a node's agent and VMM support standbys.
@@ -148,7 +149,10 @@ impl Vm {
 
     /// The standby to which the VM's failover goes, if it is failing over.
     pub(crate) fn successor(&self) -> Option<&Standby> {
-        self.standby.as_ref().filter(|_| matches!(self.place, Place::Revoked(_)))
+        match self.place {
+            Place::Revoked(_) => self.standby.as_ref(),
+            _ => None,
+        }
     }
 
     /// Until when the VM's failover still waits for the unreachable node of its standby.
@@ -163,7 +167,8 @@ impl Vm {
 
     /// The primary's latest report on the recorded standby.
     fn standby_report<'a>(&self, observed: &'a Observed) -> Option<&'a StandbyReport> {
-        let (runner, standby) = (self.place.runner()?, self.standby.as_ref()?);
+        let runner = self.place.runner()?;
+        let standby = self.standby.as_ref()?;
         let seen = observed.report(runner.node, self.id, standby.primary)?;
         let is_alive = matches!(seen.state, VmState::Running | VmState::Paused);
         seen.standby.as_ref().filter(|it| is_alive && it.generation == standby.task.0)
@@ -173,7 +178,7 @@ impl Vm {
 impl State {
     /// The task that keeps an operator from changing a VM. One that only makes a standby does not: it starts again.
     pub fn blocking_task(&self, vm: &Vm) -> Option<TaskId> {
-        vm.task.filter(|_| !self.is_making_standby(vm))
+        if self.is_making_standby(vm) { None } else { vm.task }
     }
 
     /// The VMs whose standby is on this node.

@@ -40,7 +40,9 @@ pub(crate) fn changes(
     }
     let stranded = room::stranded(state);
     let mut copying = BTreeMap::<Option<NodeId>, usize>::new();
-    making.iter().for_each(|vm| *copying.entry(vm.runs_on()).or_default() += 1);
+    for vm in making {
+        *copying.entry(vm.runs_on()).or_default() += 1;
+    }
     others.sort_by_key(|vm| (std::cmp::Reverse(vm.spec.priority), vm.id));
     let change = |vm: &Vm| {
         let note = |lost, Loss { why, is_planned }| Change::Profile {
@@ -48,9 +50,11 @@ pub(crate) fn changes(
             change: ProfileChange::NoteNoStandby { lost, why, is_planned },
         };
         if let Some(standby) = &vm.standby {
-            let why =
-                why_lost(state, observed, vm, standby).filter(|_| vm.runs_under(standby.primary));
-            return Some(note(Some(standby.vmm.epoch), why?));
+            let loss = why_lost(state, observed, vm, standby)?;
+            if !vm.runs_under(standby.primary) {
+                return None;
+            }
+            return Some(note(Some(standby.vmm.epoch), loss));
         }
         let copying = copying.entry(vm.runs_on()).or_default();
         if !is_due(state, vm, now) || *copying >= timing.drain_parallel {
@@ -61,14 +65,21 @@ pub(crate) fn changes(
             let known = vm.unprotected.as_ref().filter(|it| it.has_failed);
             let is_known =
                 known.is_some_and(|it| it.why == why || now.abs_diff(it.at) < REASON_KEPT_MS);
-            return (!is_known).then(|| note(None, Loss { why, is_planned: false }));
+            if is_known {
+                return None;
+            }
+            return Some(note(None, Loss { why, is_planned: false }));
         }
         if room::is_needed(state, &stranded, vm) {
             return None;
         }
         *copying += 1;
-        let (kind, by) = (TaskKind::Protect, Actor::Cluster.into());
-        let request = TaskRequest { vm: vm.id, kind, node: None, by };
+        let request = TaskRequest {
+            vm: vm.id,
+            kind: TaskKind::Protect,
+            node: None,
+            by: Actor::Cluster.into(),
+        };
         Some(Change::Begin { request, because: "it needs a standby".into() })
     };
     others.into_iter().filter_map(change).chain(room::make(state, &stranded)).collect()
@@ -122,7 +133,8 @@ pub fn choose(state: &State, vm: &Vm) -> Result<Choice, NoStandby> {
     if !is_supported(home) {
         return Err(NoStandby::OldRelease { node: home.name.clone() });
     }
-    let (tried, leaving) = (BTreeSet::new(), Some(home.id));
+    let tried = BTreeSet::new();
+    let leaving = Some(home.id);
     let request = PlacementRequest { vm, wanted: None, tried: &tried, leaving, task: None };
     let choice = Planner::new(state).choose_for(&request, Some(TaskKind::Protect));
     let choice = choice.map_err(|none| NoStandby::NoNode(Box::new(none)))?;
@@ -148,9 +160,9 @@ pub(super) fn why_lost(
         let why = format!("the syncs to {} have ended: {reason}", name());
         return Some(Loss { why, is_planned: end == SyncState::Suspended });
     }
-    let node = state.nodes.get(&standby.vmm.node).filter(|_| !is_lost(state, &standby.vmm));
-    let (what, is_planned) = match node {
+    let (what, is_planned) = match state.nodes.get(&standby.vmm.node) {
         None => ("was lost", false),
+        Some(_) if is_lost(state, &standby.vmm) => ("was lost", false),
         Some(node) if node.has_lost_storage() => ("cannot reach shared storage", false),
         Some(node) if node.cordoned => ("is draining", true),
         Some(node) if !vm.may_run_on(node.id) => ("is no longer a possible owner", true),
@@ -191,10 +203,14 @@ pub fn estimate(bytes_per_s: u64) -> Cost {
     /// Output after a quiet time waits for the memory that has changed in this long.
     const INTERVAL_US: u64 = 50_000;
     let lost_ns = (bytes_per_s >> 12).saturating_mul(NS_PER_PAGE);
+    let latency_us = if bytes_per_s < LINK_BYTES_PER_S {
+        Some(LATENCY_US_MIN + INTERVAL_US * bytes_per_s / LINK_BYTES_PER_S)
+    } else {
+        None
+    };
     Cost {
         link_bytes_per_s: LINK_BYTES_PER_S,
-        latency_us: (bytes_per_s < LINK_BYTES_PER_S)
-            .then(|| LATENCY_US_MIN + INTERVAL_US * bytes_per_s / LINK_BYTES_PER_S),
+        latency_us,
         slowdown_percent: u32::try_from(lost_ns / 10_000_000).unwrap_or(u32::MAX).clamp(1, 99),
     }
 }

@@ -44,12 +44,20 @@ pub(super) fn is_needed(state: &State, stranded: &[&Vm], vm: &Vm) -> bool {
 
 /// The commands that give up enough standbys on one node for one stranded VM.
 pub(super) fn make(state: &State, stranded: &[&Vm]) -> Vec<Change> {
-    let for_vm = |vm: &&Vm| {
-        let judged = Some(planner::judge(state, &request(vm)))
-            .filter(|all| all.iter().all(|it| it.1.is_err()))?;
-        judged.into_iter().find_map(|(node, why)| make_on(state, vm, node, &why.err()?))
-    };
-    stranded.iter().find_map(for_vm).unwrap_or_default()
+    for vm in stranded {
+        let judged = planner::judge(state, &request(vm));
+        if judged.iter().any(|(_, verdict)| verdict.is_ok()) {
+            continue;
+        }
+        for (node, verdict) in judged {
+            if let Err(why) = verdict
+                && let Some(changes) = make_on(state, vm, node, &why)
+            {
+                return changes;
+            }
+        }
+    }
+    Vec::new()
 }
 
 fn make_on(state: &State, vm: &Vm, node: NodeId, why: &Reason) -> Option<Vec<Change>> {
@@ -69,14 +77,16 @@ fn make_on(state: &State, vm: &Vm, node: NodeId, why: &Reason) -> Option<Vec<Cha
         }
         _ => false,
     };
-    let (mut copy, mut changes) = (may_help.then(|| state.clone())?, Vec::new());
+    if !may_help {
+        return None;
+    }
+    let mut copy = state.clone();
+    let mut changes = Vec::new();
     owners.sort_by_key(|it| urgency(it));
     while planner::choose(&copy, &request(vm)).is_err() {
         let owner = owners.pop()?;
-        let (lost, why) = (
-            owner.standby.as_ref().map(|it| it.vmm.epoch),
-            format!("VM {} needs its place", vm.spec.name),
-        );
+        let lost = owner.standby.as_ref().map(|it| it.vmm.epoch);
+        let why = format!("VM {} needs its place", vm.spec.name);
         let change = Change::Profile {
             vm: owner.id,
             change: ProfileChange::NoteNoStandby { lost, why, is_planned: false },

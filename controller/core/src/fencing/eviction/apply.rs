@@ -29,8 +29,9 @@ impl State {
         let of_node = || self.ceph_clients.iter().filter(|it| it.node == new.node);
         // At the limit, drop the oldest client, which has the lowest ID. If that client is still mounted, its node will
         // report it again.
-        let surplus = of_node().min_by_key(|it| it.id).filter(|_| of_node().count() >= CLIENTS_MAX);
-        if let Some(oldest) = surplus.cloned() {
+        if of_node().count() >= CLIENTS_MAX
+            && let Some(oldest) = of_node().min_by_key(|it| it.id).cloned()
+        {
             self.ceph_clients.remove(&oldest);
         }
         self.ceph_clients.insert(new)
@@ -41,7 +42,8 @@ impl State {
             return false;
         }
         if let Some(node) = self.nodes.get(&client.node) {
-            let (name, id) = (node.name.clone(), client.id);
+            let name = node.name.clone();
+            let id = client.id;
             let (level, why) = if node.boot_id != Some(client.boot_id) {
                 (Level::Info, "has rebooted")
             } else if node.is_online() && self.version >= version::MANAGED_CEPH {

@@ -94,7 +94,8 @@ impl<'a> Host<'a> {
         let cpus = loads.cpus(node.id, now).ok_or("it has no recent measurement")?;
         let cpus = f64::from(cpus.min(node.vcpus).max(1));
         let capacity = [cpus * 1e6, node.memory_mib.max(1) as f64 * 1024.0];
-        let (mut used, mut movable) = ([0.0; 2], BTreeMap::new());
+        let mut used = [0.0; 2];
+        let mut movable = BTreeMap::new();
         for vm in state.vms_of(node.id) {
             let (usage, measured_ms) =
                 loads.of_vm(vm.id, now).ok_or("one of its VMs has not been measured yet")?;
@@ -122,7 +123,8 @@ impl<'a> Host<'a> {
 
 impl<'a> Search<'a> {
     pub fn new(state: &'a State, loads: &Loads, mode: Mode, now: u64) -> Self {
-        let (mut hosts, mut left_out) = (Vec::new(), Vec::new());
+        let mut hosts = Vec::new();
+        let mut left_out = Vec::new();
         for node in state.nodes.values() {
             match Host::of(state, node, loads, mode, now) {
                 Ok(host) => hosts.push(host),
@@ -142,8 +144,12 @@ impl<'a> Search<'a> {
 
     /// If fewer than two nodes can take part in balancing, a message that says why.
     pub fn lacks_nodes(&self) -> Option<String> {
-        let first = self.left_out.first().filter(|_| self.hosts.len() < 2)?;
-        let (name, why) = (self.draft.node_name(first.node), first.load.err()?);
+        if self.hosts.len() >= 2 {
+            return None;
+        }
+        let first = self.left_out.first()?;
+        let name = self.draft.node_name(first.node);
+        let why = first.load.err()?;
         Some(format!("fewer than two nodes can take part; {name} cannot, because {why}"))
     }
 
@@ -201,7 +207,8 @@ impl<'a> Search<'a> {
 
     /// The possible migrations from a host, the best first. On a tie, the unit with less memory comes first.
     fn candidates(&self, from: usize, resource: usize) -> Vec<Candidate> {
-        let (source, mut found) = (&self.hosts[from], Vec::new());
+        let source = &self.hosts[from];
+        let mut found = Vec::new();
         for (to, target) in self.hosts.iter().enumerate() {
             // Check the free capacity first, or idle but fully allocated nodes would use up `TRIES_MAX`.
             let free = planner::free(&self.draft, target.node);
@@ -223,7 +230,8 @@ impl<'a> Search<'a> {
     /// By how much a migration lowers the sum of the squared loads; `None` if it is not worthwhile.
     fn gain(&self, from: &Host<'_>, to: &Host<'_>, resource: usize, usage: Amounts) -> Option<f64> {
         let gap = |moved: f64| from.percent(resource, -moved) - to.percent(resource, moved);
-        let (before, after) = (gap(0.0), gap(usage[resource]));
+        let before = gap(0.0);
+        let after = gap(usage[resource]);
         // The last condition rejects a migration that would reverse the load gap between the two nodes, with a new gap
         // of more than half the old one. Such a migration would be undone after the next small change in load.
         if before <= self.threshold || before - after < NARROWING_MIN || after < -before / 2.0 {
@@ -238,7 +246,10 @@ impl<'a> Search<'a> {
         let gain: f64 = gains.iter().sum();
         // The balance of the other resource may get worse, but by at most half of the gain for this resource.
         let is_real = gain > 0.0 && gain >= gains[resource] / 2.0;
-        (is_real && !RESOURCES.into_iter().any(overfills)).then_some(gain)
+        if !is_real || RESOURCES.into_iter().any(overfills) {
+            return None;
+        }
+        Some(gain)
     }
 
     fn take(&mut self, from: usize, resource: usize, candidate: &Candidate) -> Move {

@@ -14,7 +14,10 @@ use crate::state::{Dirtying, State, Vm};
 /// draining node migrate at once. None: unlimited.
 pub fn rate_bytes_per_s(pre_copy_mib_s: u32, timing: &Timing) -> Option<u64> {
     let all = u64::from(pre_copy_mib_s) << 20;
-    (all > 0).then(|| (all / timing.drain_parallel.max(1) as u64).max(1))
+    if all == 0 {
+        return None;
+    }
+    Some((all / timing.drain_parallel.max(1) as u64).max(1))
 }
 
 /// Estimates the next pre-copy of a VM that has `memory_bytes` bytes to copy. The dirty rate comes from `sampled`, or

@@ -202,7 +202,17 @@ fn stuck(before: &State, after: &State) -> Vec<Stuck> {
         let vm = state.vms.get(&id);
         vm.is_some_and(|vm| matches!(vm.place, Place::Runner(_)) && !is_held(state, vm))
     };
-    let held = |vm: &Vm| is_held(after, vm).then(|| crate::legacy::SUSPENDED.to_owned());
+    let reason = |vm: &Vm| {
+        if is_held(after, vm) {
+            return crate::legacy::SUSPENDED.to_owned();
+        }
+        if let Some(reason) = vm.pending.as_ref().or(vm.halted.as_ref()) {
+            return reason.clone();
+        }
+        let task = vm.task.and_then(|id| after.tasks.get(&id));
+        let step = task.map_or("the beginning", |task| task.step.name());
+        format!("its task is stuck at `{step}`")
+    };
     let wanted = after.vms.values().filter(|vm| {
         vm.desired == Desired::Running && !runs(after, vm.id)
             || vm.task.is_some() && !after.is_up(vm.id)
@@ -210,10 +220,7 @@ fn stuck(before: &State, after: &State) -> Vec<Stuck> {
     let mut stuck: Vec<Stuck> = wanted
         .map(|vm| Stuck {
             vm: vm.spec.name.clone(),
-            reason: held(vm).or(vm.pending.clone()).or(vm.halted.clone()).unwrap_or_else(|| {
-                let step = vm.task.and_then(|id| after.tasks.get(&id)).map(|task| task.step.name());
-                format!("its task is stuck at `{}`", step.unwrap_or("the beginning"))
-            }),
+            reason: reason(vm),
             before: before.vms.contains_key(&vm.id) && !runs(before, vm.id),
             keeps_running: false,
         })

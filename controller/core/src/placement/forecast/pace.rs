@@ -78,8 +78,11 @@ impl Pace {
 /// writing or waiting for the destination. `u64::MAX` if the migration never waited for the destination. Waits for a
 /// configured rate limit do not count, because the limit may differ next time.
 fn held_back_to(task: &Task) -> Option<u64> {
+    if task.kind != TaskKind::Migrate {
+        return None;
+    }
     let part = |name: &str| task.measures.get(name).copied().filter(|value| *value > 0);
-    let bytes = part("precopy_bytes").filter(|_| task.kind == TaskKind::Migrate)? as f64;
+    let bytes = part("precopy_bytes")? as f64;
     let writing_s = bytes / part("bandwidth_bytes_per_s")? as f64;
     let rate = |waited_us: u64| (bytes / (writing_s + waited_us as f64 / 1e6)) as u64;
     Some(part("held_back_us").map_or(u64::MAX, rate))

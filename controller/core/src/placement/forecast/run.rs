@@ -53,10 +53,9 @@ impl<'a> Run<'a> {
         let mut copy = state.clone();
         copy.readiness.are_findings_certain = true;
         // Treat each guest's last measured dirty rate as current.
-        copy.vms
-            .values_mut()
-            .filter_map(|vm| vm.dirtying.as_mut())
-            .for_each(|known| known.at = now);
+        for known in copy.vms.values_mut().filter_map(|vm| vm.dirtying.as_mut()) {
+            known.at = now;
+        }
         Self {
             observed: Observed::default(),
             timing,
@@ -142,12 +141,18 @@ impl<'a> Run<'a> {
     fn report(&mut self) {
         let stale = std::mem::take(&mut self.stale);
         for (id, node) in &self.state.nodes {
-            let Some(boot_id) = node.boot_id.filter(|_| !self.dead.contains(id)) else { continue };
-            let (received_at, nonce) = (self.now, self.now);
-            let known = self.observed.nodes.get_mut(id).filter(|_| !stale.contains(id));
-            match known {
-                Some(report) => (report.received_at, report.nonce) = (received_at, nonce),
-                None => {
+            if self.dead.contains(id) {
+                continue;
+            }
+            let Some(boot_id) = node.boot_id else { continue };
+            let received_at = self.now;
+            let nonce = self.now;
+            match self.observed.nodes.get_mut(id) {
+                Some(report) if !stale.contains(id) => {
+                    report.received_at = received_at;
+                    report.nonce = nonce;
+                }
+                _ => {
                     let vms = self.state.vms_of(*id).filter_map(running).collect();
                     let report = NodeReport { boot_id, received_at, nonce, vms };
                     self.observed.nodes.insert(*id, report);
@@ -265,8 +270,11 @@ impl<'a> Run<'a> {
         let Some(vm) = self.state.vms.get(&task.vm) else { return };
         let step_no = task.step_no;
         let Some((node, takes_ms, event)) = self.carried_out(vm, &action) else { return };
-        let answer = (!self.dead.contains(&node))
-            .then(|| (self.now + takes_ms + self.pace.commit_ms, event));
+        let answer = if self.dead.contains(&node) {
+            None
+        } else {
+            Some((self.now + takes_ms + self.pace.commit_ms, event))
+        };
         if matches!(action, Action::Seal { .. }) {
             self.stopped.insert(id, self.now);
         }
@@ -275,7 +283,8 @@ impl<'a> Run<'a> {
 
     /// Simulates a command: the node that executes it, its duration, and its result.
     fn carried_out(&self, vm: &Vm, action: &Action) -> Option<(NodeId, u64, StepEvent)> {
-        let (pace, measures) = (self.pace, Measures::new());
+        let pace = self.pace;
+        let measures = Measures::new();
         Some(match action {
             Action::Prepare(attempt) => (attempt.node, pace.prepare_ms, StepEvent::Prepared),
             Action::TakeOver(attempt) => (attempt.node, pace.take_over_ms, StepEvent::Held),
@@ -317,7 +326,8 @@ impl<'a> Run<'a> {
             Action::Cancel(runner) => (runner.node, pace.release_ms, StepEvent::Purged),
             Action::Purge(node) => (*node, pace.release_ms, StepEvent::Purged),
             Action::Plug { runner, .. } => {
-                let (has, problems) = (Plugged::of(&vm.to_plug()), vec![]);
+                let has = Plugged::of(&vm.to_plug());
+                let problems = vec![];
                 (runner.node, pace.release_ms, StepEvent::Plugged { has, problems })
             }
             Action::MoveDisk { runner, disk, verb } => {
@@ -331,7 +341,9 @@ impl<'a> Run<'a> {
                 (runner.node, pace.release_ms, event)
             }
             Action::Checkpoint(runner) => {
-                let (path, epoch, bytes) = (vm.id.to_string().into(), runner.epoch, 0);
+                let path = vm.id.to_string().into();
+                let epoch = runner.epoch;
+                let bytes = 0;
                 let file = StateFileRef { path, hash: [0; 32], epoch, bytes };
                 (runner.node, pace.release_ms, StepEvent::Kept { file, bytes, measures })
             }
@@ -357,7 +369,10 @@ impl<'a> Run<'a> {
             let last_seen =
                 self.observed.nodes.get(id).map_or(self.start, |report| report.received_at);
             let suspected = last_seen.max(self.start) + self.timing.suspect_after_ms + 1;
-            self.state.nodes.get(id)?.is_online().then_some(suspected.max(self.now + 1))
+            if !self.state.nodes.get(id)?.is_online() {
+                return None;
+            }
+            Some(suspected.max(self.now + 1))
         });
         let fenced = self.fenced_at().filter(|at| *at > self.now);
         let lost = self.state.index.fault_tolerant();

@@ -23,10 +23,15 @@ pub enum ReserveError {
 /// Rejects a VM that would use the reserved failover capacity; the error gives the numbers. Nothing is rejected
 /// without a reserve, or if the VM is already running. Start dependencies are ignored here.
 pub fn admit(state: &State, vm: &Vm) -> Result<(), ReserveError> {
+    if vm.place.runner().is_some() {
+        return Ok(());
+    }
     let lost = usize::try_from(state.settings.reserve_nodes).unwrap_or(usize::MAX);
-    let nodes = (lost > 0).then_some(Reserve::Nodes(lost));
-    let domain = state.topology.reserve.map(Reserve::Domain);
-    let Some(first) = nodes.or(domain).filter(|_| vm.place.runner().is_none()) else {
+    let first = if lost > 0 {
+        Reserve::Nodes(lost)
+    } else if let Some(domain) = state.topology.reserve {
+        Reserve::Domain(domain)
+    } else {
         return Ok(());
     };
     let tried = BTreeSet::new();

@@ -75,8 +75,10 @@ impl State {
         if let Some(task) = vm.task.and_then(|task| self.tasks.get(&task)) {
             let leaves = matches!(task.kind, TaskKind::Migrate | TaskKind::Failover);
             let is_cordoned = |node: &NodeId| self.nodes.get(node).is_some_and(|it| it.cordoned);
-            let drained = task.source.filter(|_| leaves && task.by == Actor::Cluster);
-            if let Some(node) = drained.filter(is_cordoned) {
+            if leaves
+                && task.by == Actor::Cluster
+                && let Some(node) = task.source.filter(is_cordoned)
+            {
                 self.add_origin(id, node);
             }
             return;
@@ -145,7 +147,8 @@ impl State {
             return true;
         }
         self.placement.not_returned.push(NotReturned { node, vm, why: why.to_owned() });
-        let (name, node) = (self.vm_name(vm), self.node_name(node));
+        let name = self.vm_name(vm);
+        let node = self.node_name(node);
         let text = format!("VM {name} does not return to {node}: {why}");
         self.event(at, Level::Warn, EventSubject::vm(vm), text);
         true

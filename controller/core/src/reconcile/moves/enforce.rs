@@ -132,7 +132,8 @@ impl<'a> Round<'a> {
             return BTreeSet::new();
         }
         // The task forgets its failures whenever it finds no node, so add the nodes that the group has left.
-        let (mut nodes, mut relocations) = (start.tried.clone(), 0);
+        let mut nodes = start.tried.clone();
+        let mut relocations = 0;
         for task in later.filter(|it| it.vm == leader.id) {
             if task.kind == TaskKind::Migrate && task.outcome == Some(Ok(())) {
                 nodes.extend(task.source);
@@ -195,7 +196,10 @@ impl<'a> Round<'a> {
         });
         let (vm, node) = nodes.into_iter().find_map(|node| {
             let vm = members.iter().find(|vm| vm.runs_on() != Some(node))?;
-            self.planner.accepts(vm, node).then_some((*vm, node))
+            if !self.planner.accepts(vm, node) {
+                return None;
+            }
+            Some((*vm, node))
         })?;
         if self.is_busy(node) {
             return None;

@@ -22,7 +22,8 @@ impl<'a> Round<'a> {
     pub(super) fn followers(&mut self) -> Vec<Change> {
         let state = self.state;
         let follow = |(id, follower): (&VmId, &Follower)| {
-            let (vm, leader) = (state.vms.get(id)?, state.vms.get(&follower.leader)?);
+            let vm = state.vms.get(id)?;
+            let leader = state.vms.get(&follower.leader)?;
             if destination(state, leader).is_some() || destination(state, vm).is_some() {
                 return None;
             }
@@ -77,27 +78,30 @@ impl<'a> Round<'a> {
         if !has_slot || self.is_moving(vm) {
             return None;
         }
-        let (why, is_final) = match is_free.then(|| self.choose(vm, Some(node))) {
-            Some(Ok(_)) => return Some(self.begin(vm, Target::named(node), because)),
-            Some(Err(none)) => {
-                let name = self.state.node_name(node);
-                let is_quiet = self.moving.values().all(|moving| *moving == 0);
-                match none.reasons.iter().find(|(refused, _)| *refused == name) {
-                    Some((_, why)) => (
-                        format!("the node is not eligible ({why})"),
-                        is_quiet && !is_transient(why),
-                    ),
-                    None => (none.why(), true),
+        let (why, is_final) = if is_free {
+            let Err(none) = self.choose(vm, Some(node)) else {
+                return Some(self.begin(vm, Target::named(node), because));
+            };
+            let name = self.state.node_name(node);
+            let is_quiet = self.moving.values().all(|moving| *moving == 0);
+            match none.reasons.iter().find(|(refused, _)| *refused == name) {
+                Some((_, why)) => {
+                    (format!("the node is not eligible ({why})"), is_quiet && !is_transient(why))
                 }
+                None => (none.why(), true),
             }
-            None => match obstacle(self.state, vm, self.now).or_else(|| self.group_obstacle(vm)) {
+        } else {
+            match obstacle(self.state, vm, self.now).or_else(|| self.group_obstacle(vm)) {
                 Some(why) => (why, true),
                 None => (self.why_not_free(vm), false),
-            },
+            }
         };
         // Use `abs_diff`, because `since` may come from another leader's clock, and so lie in the future.
         let gives_up = is_final || self.now.abs_diff(since) > BLOCKED_TIMEOUT_MS;
-        gives_up.then_some(Change::Placement(PlacementChange::GiveUp { vm: vm.id, node, why }))
+        if !gives_up {
+            return None;
+        }
+        Some(Change::Placement(PlacementChange::GiveUp { vm: vm.id, node, why }))
     }
 
     fn why_not_free(&self, vm: &Vm) -> String {
@@ -117,7 +121,8 @@ fn has_failed_to_start(state: &State, vm: &Vm, node: NodeId) -> bool {
 
 /// A stopped VM that keeps this VM from starting: a start dependency, either direct or through other waiting VMs.
 fn stopped_dependency<'a>(state: &'a State, vm: &'a Vm) -> Option<&'a Vm> {
-    let (mut waiting, mut seen) = (vec![vm], BTreeSet::new());
+    let mut waiting = vec![vm];
+    let mut seen = BTreeSet::new();
     while let Some(vm) = waiting.pop() {
         if vm.place.runner().is_some() {
             continue;
