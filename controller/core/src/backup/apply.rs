@@ -86,8 +86,10 @@ impl State {
                 let ended = profile.restoring.take_if(|it| it.backup == backup);
                 let origin =
                     ended.map_or(format!("restored from backup {backup}"), |it| it.origin());
-                let text = format!("VM {name} was {origin}");
-                profile.restoring.is_none().then_some((Level::Info, text))
+                if profile.restoring.is_some() {
+                    return None;
+                }
+                Some((Level::Info, format!("VM {name} was {origin}")))
             }),
             To::Inherit { vm, deleted, predecessors } => {
                 Ok(self.inherit(at, vm, deleted, &predecessors))
@@ -204,7 +206,9 @@ impl State {
             )));
         }
         self.backups.repositories.remove(name);
-        self.vms.values_mut().for_each(|vm| drop(vm.profile.last_backups.remove(name)));
+        for vm in self.vms.values_mut() {
+            vm.profile.last_backups.remove(name);
+        }
         self.done(at, format!("backup repository {name} was removed; its contents stay"))
     }
 
@@ -259,8 +263,11 @@ impl State {
             repository.verification_error = None;
             repository.needs_verification = false;
         }
-        let earlier = repository.damaged.iter().filter(|_| !is_complete);
-        let all = damaged.iter().chain(earlier).take(DAMAGED_MAX).cloned().collect();
+        let all = if is_complete {
+            damaged.iter().take(DAMAGED_MAX).cloned().collect()
+        } else {
+            damaged.iter().chain(&repository.damaged).take(DAMAGED_MAX).cloned().collect()
+        };
         if repository.damaged != all {
             repository.damaged = all;
             repository.revision += 1;
@@ -329,7 +336,10 @@ impl State {
     /// the leader falls back to an older backup for them. A VM stays in the set until its next backup, or until the
     /// repository has no damage.
     fn note_newest_damaged(&mut self, name: &str) {
-        let repository = self.backups.repositories.get_mut(name).filter(|_| self.version >= BY_ID);
+        if self.version < BY_ID {
+            return;
+        }
+        let repository = self.backups.repositories.get_mut(name);
         let Some(Repository { damaged, newest_damaged, .. }) = repository else { return };
         newest_damaged.retain(|id| !damaged.is_empty() && self.vms.contains_key(id));
         let is_hit =
@@ -362,7 +372,8 @@ impl State {
                 || (has_runs && old.time_zone != new.time_zone)
             {
                 let runs = policy.runs_mut(job);
-                (runs.handled_until, runs.is_owed) = (now, false);
+                runs.handled_until = now;
+                runs.is_owed = false;
             }
         }
         self.bind_vm_names();
@@ -383,7 +394,8 @@ impl State {
         let event = match (step, runs.is_running) {
             (RunStep::Begin, false) => {
                 runs.is_making_up = std::mem::take(&mut runs.is_owed);
-                (runs.is_running, runs.last_at) = (true, now);
+                runs.is_running = true;
+                runs.last_at = now;
                 runs.handled_until = runs.handled_until.max(now);
                 None
             }
@@ -400,7 +412,8 @@ impl State {
                 Some((Level::Warn, format!("was interrupted by a change of leader, and {next}")))
             }
             (RunStep::Miss, is_running) if runs.handled_until < now => {
-                (runs.handled_until, runs.is_owed) = (now, true);
+                runs.handled_until = now;
+                runs.is_owed = true;
                 let why = if is_running {
                     "the previous one is still going; it runs when that has ended"
                 } else {
@@ -484,7 +497,8 @@ impl State {
         vm.spec.ext.restore(ext);
         vm.spec.validate().map_err(|error| Rejection::invalid(error.to_string()))?;
         crate::vm::hardware::drives::check_nvram(&vm.spec)?;
-        (vm.profile.restoring, vm.profile.reverting) = (restoring, None);
+        vm.profile.restoring = restoring;
+        vm.profile.reverting = None;
         vm.profile.begin_generation(self.version, at);
         for (repository, backup) in source {
             vm.profile.last_backups.entry(repository).or_insert(backup);

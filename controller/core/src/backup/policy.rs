@@ -126,9 +126,11 @@ impl Retention {
 }
 
 pub fn check_test_wait(wait_s: u32) -> Result<(), Rejection> {
-    let too_long =
-        || Rejection::invalid("a restore test can wait at most a day for the guest agent");
-    (wait_s <= TEST_WAIT_S_MAX).then_some(()).ok_or_else(too_long)
+    if wait_s > TEST_WAIT_S_MAX {
+        let text = "a restore test can wait at most a day for the guest agent";
+        return Err(Rejection::invalid(text));
+    }
+    Ok(())
 }
 
 impl PolicySettings {
@@ -239,8 +241,10 @@ impl Runs {
             Some(RunStep::Rewind)
         } else if lateness_ms.is_some_and(|ms| self.is_running || ms > LATENESS_MS_MAX) {
             Some(RunStep::Miss)
+        } else if !is_under_way && (lateness_ms.is_some() || self.is_owed) {
+            Some(RunStep::Begin)
         } else {
-            (!is_under_way && (lateness_ms.is_some() || self.is_owed)).then_some(RunStep::Begin)
+            None
         }
     }
 }

@@ -73,13 +73,16 @@ impl State {
         typed: Vec<String>,
         selected: &BTreeSet<VmId>,
     ) -> (BTreeSet<VmId>, Vec<String>) {
-        let (mut ids, mut names) = (BTreeSet::new(), typed);
+        let mut ids = BTreeSet::new();
+        if self.version < BY_ID {
+            return (ids, typed);
+        }
+        let mut names = typed;
         names.retain(|word| {
             let is_it = |id: &VmId| self.last_name(*id) == Some(word) || id.to_string() == *word;
             let deleted = || selected.iter().copied().find(is_it);
             let replica = || Some(self.find_replicated_vm(word).ok()?.1);
             let id = self.find_vm(word).map(|vm| vm.id).or_else(deleted).or_else(replica);
-            let id = id.filter(|_| self.version >= BY_ID);
             ids.extend(id);
             id.is_none()
         });
@@ -131,7 +134,8 @@ impl State {
         if deleted.len() >= DELETED_VMS_MAX {
             deleted.pop_front();
         }
-        let (name, quarantine) = (vm.spec.name.clone(), vm.profile.quarantine.clone());
+        let name = vm.spec.name.clone();
+        let quarantine = vm.profile.quarantine.clone();
         let mut new =
             DeletedVm { id: vm.id, name, quarantine, heir: None, pool: None, is_encrypted: false };
         if self.version >= DELETED_VM_SETTINGS {
@@ -143,9 +147,11 @@ impl State {
 
     /// Makes every policy and filter that selects the deleted VM select `heir`.
     pub(crate) fn pass_references(&mut self, deleted: VmId, heir: VmId) {
-        let all = self.backups.deleted_vms.iter_mut();
-        all.filter(|it| it.id == deleted || it.heir == Some(deleted))
-            .for_each(|it| it.heir = Some(heir));
+        for it in &mut self.backups.deleted_vms {
+            if it.id == deleted || it.heir == Some(deleted) {
+                it.heir = Some(heir);
+            }
+        }
         for ids in self.selections() {
             if ids.remove(&deleted) {
                 ids.insert(heir);

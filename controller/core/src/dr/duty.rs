@@ -58,7 +58,8 @@ pub fn duty(state: &State, replication: &Replication) -> Duty {
         Role::Replica => Duty::Seed,
         Role::Arriving { point: None, .. } => Duty::Promote,
         Role::Arriving { installed, .. } => {
-            let (id, generation) = (replication.id.clone(), replication.generation);
+            let id = replication.id.clone();
+            let generation = replication.generation;
             match replication.vms.keys().find(|vm| !installed.contains(*vm)) {
                 Some(vm) => Duty::Install(*vm),
                 None => Duty::Commit(Change::Dr(DrChange::Arrived { id, generation })),
@@ -182,7 +183,10 @@ pub fn prepare_deletion(state: &State, vm: &Vm) -> Option<Change> {
         let request = request(vm, TaskKind::DeleteCheckpoint);
         return Some(Change::BeginCheckpoint { request, name: checkpoint.name.clone() });
     }
-    let checkpoint = vm.profile.checkpoints.first().filter(|_| vm.profile.reverting.is_none())?;
+    if vm.profile.reverting.is_some() {
+        return None;
+    }
+    let checkpoint = vm.profile.checkpoints.first()?;
     let change = ProfileChange::DeleteCheckpoint { name: checkpoint.name.clone() };
     Some(Change::Profile { vm: vm.id, change })
 }

@@ -164,7 +164,8 @@ impl State {
         if !replication.is_forgotten || replication.role != Role::Replica {
             return None;
         }
-        let (name, site) = (&replication.name, self.site_name(replication.peer));
+        let name = &replication.name;
+        let site = self.site_name(replication.peer);
         Some(format!(
             "site {site} no longer knows the replication {name}, so it sends no changes and would not stop its VMs \
              after a failover; if it still has them, run `bell replication disable {name} --force` here, and enable \
@@ -181,7 +182,8 @@ impl State {
     pub fn why_owner_outdated(&self, replication: &Replication, theirs: u64) -> Option<String> {
         let Replication { id, name, generation, .. } = replication;
         let has_surrendered = matches!(replication.role, Role::Surrendered { .. });
-        let (ours, is_owner) = (*generation, replication.owns() || has_surrendered);
+        let ours = *generation;
+        let is_owner = replication.owns() || has_surrendered;
         let is_outdated = match replication.role {
             Role::Replica | Role::Leaving { .. } => {
                 (1..ours).contains(&theirs) && !replication.is_own_generation(theirs)
@@ -191,10 +193,11 @@ impl State {
         if !is_outdated {
             return None;
         }
-        let (here, there) =
-            ("this site".to_owned(), format!("site {}", self.site_name(replication.peer)));
+        let here = "this site".to_owned();
+        let there = format!("site {}", self.site_name(replication.peer));
         let (owner, replica) = if is_owner { (here, there) } else { (there, here) };
-        let (old, new) = (ours.min(theirs), ours.max(theirs));
+        let old = ours.min(theirs);
+        let new = ours.max(theirs);
         // The witness cannot be removed without the replica. Once that is gone, nothing can fail over.
         let site_lost = if replication.automatic.is_some() { " --site-lost" } else { "" };
         // The commands name the ID, because the two sites may have different names for the replication.
@@ -230,7 +233,8 @@ impl State {
         {
             return None;
         }
-        let (id, generation) = (replica.id.clone(), replica.generation);
+        let id = replica.id.clone();
+        let generation = replica.generation;
         Some(DrChange::NoteForgotten { id, generation, is_forgotten })
     }
 
@@ -254,7 +258,8 @@ impl State {
             pairs.extend(self.start_dependencies(vm).filter(stays).map(|first| (vm.id, first)));
         }
         let warning = |(later, first)| {
-            let (later, first) = (self.vm_name(later), self.vm_name(first));
+            let later = self.vm_name(later);
+            let first = self.vm_name(first);
             format!(
                 "VM {later} starts after VM {first}, but only one of them is in replication {}; while they are at \
                  different sites, {later} does not wait for {first}. A consistency group or a recovery plan moves both",
@@ -361,7 +366,8 @@ impl State {
         if may_run && !replication.is_unconfirmed {
             return None;
         }
-        let (name, site) = (&replication.name, self.site_name(replication.peer));
+        let name = &replication.name;
+        let site = self.site_name(replication.peer);
         Some(match replication.role {
             _ if may_run => format!(
                 "this site was down, and site {site} may have taken over {name} meanwhile; wait until it answers, \
@@ -391,7 +397,10 @@ impl State {
         let why = self.barred(vm.id)?;
         let is_migrating = kind == Some(TaskKind::Migrate) && live_sealer(self, vm).is_some();
         let keeps_running = (vm.place.runner().is_some() || is_migrating) && self.is_owned(vm.id);
-        (!keeps_running).then_some(why)
+        if keeps_running {
+            return None;
+        }
+        Some(why)
     }
 }
 

@@ -109,8 +109,11 @@ impl State {
 
     pub(crate) fn add_forward(&mut self, at: u64, name: &str, new: PortForward) -> Applied {
         self.check_forward(name, &new)?;
-        let (protocol, vm) = (new.protocol(), self.vm_name(new.vm));
-        self.overlay_mut(name).into_iter().for_each(|overlay| overlay.forwards.push(new));
+        let protocol = new.protocol();
+        let vm = self.vm_name(new.vm);
+        if let Some(overlay) = self.overlay_mut(name) {
+            overlay.forwards.push(new);
+        }
         let PortForward { port, to_port, .. } = new;
         self.done(at, format!("{protocol} port {port} is forwarded to port {to_port} of VM {vm}"))
     }
@@ -193,7 +196,9 @@ impl State {
     pub(crate) fn assign_node_addresses(&mut self) {
         let nodes = Vec::from_iter(self.nodes.keys().copied());
         let overlays = self.catalog.networks.values_mut().filter_map(|it| it.overlay.as_mut());
-        overlays.for_each(|overlay| overlay.assign_nodes(&nodes));
+        for overlay in overlays {
+            overlay.assign_nodes(&nodes);
+        }
     }
 
     /// Updates a VM's network attachments, and the settings that depend on them, to match its NICs.
@@ -235,13 +240,18 @@ impl State {
 
     /// Refuses a VM if one of its NICs is on a network that has no free address left.
     pub fn check_addresses(&self, vm: &Vm) -> Result<(), Rejection> {
-        self.attachments_for(vm).1.map_or(Ok(()), Err)
+        let (_, error) = self.attachments_for(vm);
+        match error {
+            Some(error) => Err(error),
+            None => Ok(()),
+        }
     }
 
     /// Computes the network and IP address (the *attachment*) of each of a VM's NICs that is on a named network. Also
     /// returns an error if a NIC can get no address.
     fn attachments_for(&self, vm: &Vm) -> (Vec<Attachment>, Option<Rejection>) {
-        let (mut attachments, mut error) = (Vec::<Attachment>::new(), None);
+        let mut attachments = Vec::<Attachment>::new();
+        let mut error = None;
         for (mac, nic) in all_nics(vm) {
             let Some((name, network)) = self.catalog.networks.iter().find(|(_, it)| it.has(&nic))
             else {
@@ -254,7 +264,9 @@ impl State {
             let mut address = vm.profile.attachments.iter().find(is_this).and_then(|it| it.address);
             if let (None, Some(overlay)) = (address, &network.overlay) {
                 address = self.free_address(overlay, &attachments);
-                error = error.or_else(|| address.is_none().then(|| exhausted(name, overlay)));
+                if error.is_none() && address.is_none() {
+                    error = Some(exhausted(name, overlay));
+                }
             }
             attachments.push(Attachment { mac, network: name.clone(), address });
         }
@@ -318,8 +330,11 @@ pub(crate) fn check_rule_count(count: usize) -> Result<(), Rejection> {
 /// The NICs that a VM has, and those that it will have after its pending changes.
 pub fn all_nics(vm: &Vm) -> Vec<(Mac, NicSpec)> {
     let of = |vm: &Vm| hardware::addresses(vm).into_iter().zip(vm.spec.nics.clone());
-    let next = (!vm.changes.is_empty()).then(|| hardware::changed(vm, &vm.changes));
-    of(vm).chain(next.iter().flat_map(of)).collect()
+    let mut nics = Vec::from_iter(of(vm));
+    if !vm.changes.is_empty() {
+        nics.extend(of(&hardware::changed(vm, &vm.changes)));
+    }
+    nics
 }
 
 /// The NICs that the VM would get by restoring a checkpoint, or by undoing such a restore.

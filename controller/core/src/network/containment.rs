@@ -44,7 +44,9 @@ impl State {
         for disk in vm.all_disks() {
             if self.volume_at(&disk.path).is_some_and(|it| it.kind == VolumeKind::Disk) {
                 let path = disk.path.display().to_string();
-                found.written.extend((!disk.read_only).then(|| path.clone()));
+                if !disk.read_only {
+                    found.written.insert(path.clone());
+                }
                 found.disks.insert(path);
             }
         }
@@ -80,7 +82,8 @@ impl State {
     fn inherit_quarantine(&mut self, at: u64, id: VmId, disk: &Path) {
         let quarantine = self.quarantine_of_disk(disk).cloned();
         self.vms.entry(id).and_modify(|vm| vm.profile.quarantine = quarantine);
-        let (name, disk) = (self.vm_name(id), self.volume_at(disk).map_or("", |it| &it.name));
+        let name = self.vm_name(id);
+        let disk = self.volume_at(disk).map_or("", |it| &it.name);
         let text = format!(
             "VM {name} is quarantined, because its disk {disk} comes from a quarantined VM; release it with `bell \
              vm quarantine {name} --release`"
@@ -93,13 +96,14 @@ impl State {
     pub(crate) fn check_containable(&self, spec: &Spec) -> Result<(), Rejection> {
         let has_tap = spec.nics.iter().any(|nic| !nic.options.tap.is_empty());
         let marked = spec.disks.iter().find(|it| self.quarantine_of_disk(&it.path).is_some());
-        marked.filter(|_| has_tap).map_or(Ok(()), |disk| {
-            Err(Rejection::conflict(format!(
+        if has_tap && let Some(disk) = marked {
+            return Err(Rejection::conflict(format!(
                 "VM {}: the disk {} comes from a quarantined VM, and a NIC on an existing tap device cannot be \
                  quarantined; leave that NIC out until the VM is released",
                 spec.name,
                 disk.path.display()
-            )))
-        })
+            )));
+        }
+        Ok(())
     }
 }

@@ -106,7 +106,8 @@ impl Overlay {
         })?;
         let (base, top) = (base.to_bits(), top.to_bits());
         let for_nodes = if nat { (top - base).div_ceil(2).min(NODE_ADDRESSES_MAX) - 1 } else { 0 };
-        let (lowest, highest) = (Ipv4Addr::from(base + 2), Ipv4Addr::from(top - 1));
+        let lowest = Ipv4Addr::from(base + 2);
+        let highest = Ipv4Addr::from(top - 1);
         let (first, last) = range.unwrap_or((lowest, (top - 1 - for_nodes).into()));
         if first < lowest || last < first || highest < last {
             return Err(Rejection::invalid(format!(
@@ -194,12 +195,17 @@ pub fn gateway_moves(state: &State, now: u64) -> Vec<Change> {
         Liveness::Unknown { since } => now.abs_diff(since) >= GATEWAY_GRACE_MS,
         _ => !can_serve(from) || (from.cordoned && !to.cordoned),
     };
-    let moved = |(name, overlay): (&String, &Overlay)| {
+    let mut changes = Vec::new();
+    for (name, overlay) in overlays() {
         let candidates = state.nodes.values().filter(|node| can_serve(node));
-        let to = candidates.min_by_key(|node| (node.cordoned, load(node), node.id))?;
+        let Some(to) = candidates.min_by_key(|node| (node.cordoned, load(node), node.id)) else {
+            continue;
+        };
         let from = overlay.gateway.and_then(|id| state.nodes.get(&id));
-        let change = CatalogChange::SetGateway { name: name.clone(), node: to.id };
-        from.is_none_or(|from| needs_move(from, to)).then_some(Change::Catalog(change))
-    };
-    overlays().filter_map(moved).collect()
+        if from.is_none_or(|from| needs_move(from, to)) {
+            let change = CatalogChange::SetGateway { name: name.clone(), node: to.id };
+            changes.push(Change::Catalog(change));
+        }
+    }
+    changes
 }

@@ -55,7 +55,8 @@ impl State {
     pub(crate) fn create_vm(&mut self, at: u64, mut vm: Vm) -> Applied {
         self.check_new_vm(&vm)?;
         vm.profile.begin_generation(self.version, at);
-        let (id, spec) = (vm.id, &vm.spec);
+        let id = vm.id;
+        let spec = &vm.spec;
         let text = match vm.arbiter {
             Arbiter::Storage => format!("VM {} was created", spec.name),
             Arbiter::Lease => format!("VM {} was created, under the lease arbiter", spec.name),
@@ -259,7 +260,8 @@ impl State {
         if is_halted {
             vm.halted = None;
         }
-        (vm.desired, vm.pending) = (Desired::Stopped, None);
+        vm.desired = Desired::Stopped;
+        vm.pending = None;
         let text = format!("the restart of VM {} was cancelled by {}", vm.spec.name, request.by);
         self.event(at, Level::Info, EventSubject::vm(request.vm), text);
         Outcome::Done
@@ -346,8 +348,9 @@ impl State {
         task.outcome = Some(Err(text));
         task.is_cancelled = self.version >= crate::version::MAINTENANCE;
         task.ended_at = at;
-        (vm.task, vm.pending) = (None, None);
-        Ok((request.kind == TaskKind::Stop).then_some(Outcome::Unchanged))
+        vm.task = None;
+        vm.pending = None;
+        if request.kind == TaskKind::Stop { Ok(Some(Outcome::Unchanged)) } else { Ok(None) }
     }
 
     fn insert_task(
@@ -359,10 +362,10 @@ impl State {
     ) -> TaskId {
         let id = TaskId(self.next_task);
         self.next_task += 1;
-        let migrating = self.vms.get(&request.vm).filter(|_| request.kind == TaskKind::Migrate);
-        let via = match request.kind {
-            TaskKind::Protect => Via::Network,
-            _ => migrating.map(|vm| self.default_via(vm)).unwrap_or_default(),
+        let via = match (request.kind, self.vms.get(&request.vm)) {
+            (TaskKind::Protect, _) => Via::Network,
+            (TaskKind::Migrate, Some(vm)) => self.default_via(vm),
+            _ => Via::default(),
         };
         let Some(vm) = self.vms.get_mut(&request.vm) else {
             return id;
@@ -375,7 +378,9 @@ impl State {
             TaskKind::Stop => vm.desired = Desired::Stopped,
             // From this commit on nobody may load the state file. The task only removes it.
             TaskKind::Discard => {
-                (vm.place, vm.desired, vm.pending) = (Place::Stopped, Desired::Stopped, None);
+                vm.place = Place::Stopped;
+                vm.desired = Desired::Stopped;
+                vm.pending = None;
                 vm.end_return();
             }
             TaskKind::Migrate | TaskKind::Save if vm.paused => {
@@ -394,7 +399,8 @@ impl State {
             Place::Runner(runner) | Place::Revoked(runner) => Some(runner.node),
             _ => None,
         };
-        let (vm_name, pool) = (vm.spec.name.clone(), vm.profile.pool.clone());
+        let vm_name = vm.spec.name.clone();
+        let pool = vm.profile.pool.clone();
         let kind = request.kind.noun();
         let text = match because {
             None => format!("{kind} of VM {vm_name} begins, requested by {}", request.by),

@@ -33,7 +33,8 @@ struct Update<'a> {
 
 impl Update<'_> {
     fn check_generation(&self, generation: u64) -> Result<(), Rejection> {
-        let (name, known) = (&self.name, self.replication.generation);
+        let name = &self.name;
+        let known = self.replication.generation;
         if generation == known {
             Ok(())
         } else {
@@ -136,9 +137,12 @@ impl State {
                     it.fail_over(generation, number, start, &by, quarantines)
                 })?;
                 // These VMs skip `Install`, but may have run at the other site since they were surrendered.
-                for vm in surrendered.into_iter().filter(|_| outcome == Outcome::Done) {
-                    let version = self.version;
-                    self.vms.entry(vm).and_modify(|vm| vm.profile.begin_generation(version, at));
+                if outcome == Outcome::Done {
+                    for id in surrendered {
+                        if let Some(vm) = self.vms.get_mut(&id) {
+                            vm.profile.begin_generation(self.version, at);
+                        }
+                    }
                 }
                 Ok(outcome)
             }
@@ -193,7 +197,8 @@ impl State {
         change: impl FnOnce(&mut Update<'_>) -> Updated,
     ) -> Applied {
         let old = self.replication(id)?;
-        let (name, site) = (old.name.clone(), self.site_name(old.peer));
+        let name = old.name.clone();
+        let site = self.site_name(old.peer);
         let mut update = Update { state: self, replication: old.clone(), name, site };
         let event = change(&mut update)?;
         let new = update.replication;
@@ -214,6 +219,6 @@ impl State {
 
 /// The subject of a replication's events: its VM, if it has only one.
 fn about(replication: &Replication) -> EventSubject<'static> {
-    let vm = replication.vms.keys().next().copied().filter(|_| replication.vms.len() == 1);
+    let vm = if replication.vms.len() == 1 { replication.vms.keys().next().copied() } else { None };
     EventSubject { vm, ..EventSubject::default() }
 }

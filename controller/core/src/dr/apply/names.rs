@@ -49,11 +49,11 @@ impl State {
     /// Renames a VM in its replication. A replication that is named after its only VM is renamed too, unless the new
     /// name is taken. The replica site learns both names from the data that the owner sends.
     pub(crate) fn rename_replicated_vm(&mut self, vm: VmId, name: &str) {
-        let owned = self.replication_of(vm).filter(|it| it.may_run(vm));
-        let Some(mut replication) = owned.filter(|_| self.version >= version::BY_ID).cloned()
-        else {
+        if self.version < version::BY_ID {
             return;
-        };
+        }
+        let owned = self.replication_of(vm).filter(|it| it.may_run(vm));
+        let Some(mut replication) = owned.cloned() else { return };
         let mut with_site = self.dr.replications.values().filter(|it| it.peer == replication.peer);
         let follows = replication.vms.len() == 1 && with_site.all(|it| it.name != name);
         let Some(member) = replication.vms.get_mut(&vm) else { return };

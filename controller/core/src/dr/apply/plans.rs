@@ -74,7 +74,7 @@ impl State {
                 *old = new;
             }
             None => {
-                if let Some(plan) = self.dr.plans.get_mut(&new.plan).filter(|_| is_drill) {
+                if is_drill && let Some(plan) = self.dr.plans.get_mut(&new.plan) {
                     plan.drilled_at = at;
                 }
                 if self.dr.reports.len() >= REPORTS_MAX {

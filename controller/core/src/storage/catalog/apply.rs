@@ -162,7 +162,8 @@ impl State {
         }
         let mut volumes = self.catalog.volumes.iter();
         if let Some((path, it)) = volumes.find(|(_, it)| it.state == VolumeState::Creating) {
-            let (kind, name) = (it.kind.as_str(), &it.name);
+            let kind = it.kind.as_str();
+            let name = &it.name;
             return refuse(format!("the {kind} {name} {}", self.being_created(path)));
         }
         for vm in self.vms.values() {
@@ -199,24 +200,33 @@ impl State {
         for vm in self.vms.values_mut() {
             let VmSpec { kernel, initrd, disks, .. } = &mut vm.spec.base;
             let disks = disks.iter_mut().map(|disk| &mut disk.path);
-            disks.chain(kernel).chain(initrd).for_each(|path| *path = moved(path));
+            for path in disks.chain(kernel).chain(initrd) {
+                *path = moved(path);
+            }
             for checkpoint in &mut vm.profile.checkpoints {
                 let copies = std::mem::take(&mut checkpoint.copies).into_iter();
                 checkpoint.copies = copies.map(|(disk, copy)| (text(disk), text(copy))).collect();
             }
         }
-        self.cluster.iter_mut().for_each(|cluster| cluster.storage.clone_from(&to));
+        if let Some(cluster) = &mut self.cluster {
+            cluster.storage.clone_from(&to);
+        }
         self.index = Index::of(self);
-        let (from, to) = (from.display(), to.display());
+        let from = from.display();
+        let to = to.display();
         self.done(at, format!("the default storage was moved from {from} to {to}"))
     }
 
     /// Checks the name and the size of a volume that is to be added.
     pub fn check_new_volume(&self, volume: &Volume) -> Result<(), Rejection> {
-        let (kind, name) = (volume.kind.as_str(), &volume.name);
+        let kind = volume.kind.as_str();
+        let name = &volume.name;
         check_name(kind, name)?;
         check_size(volume.bytes)?;
-        match self.find_volume(volume.kind, name).filter(|_| volume.kind.is_named()) {
+        if !volume.kind.is_named() {
+            return Ok(());
+        }
+        match self.find_volume(volume.kind, name) {
             Some((path, other)) if other.state == VolumeState::Creating => {
                 let text =
                     format!("the {kind} {name} already exists, and {}", self.being_created(path));
@@ -252,7 +262,9 @@ impl State {
         self.finish_volumes(&finished);
         let Some(volume) = self.catalog.volumes.get(&path) else { return Ok(Outcome::Unchanged) };
         let done = if is_new { "created" } else { "resized" };
-        let (kind, name, pool) = (volume.kind.as_str(), &volume.name, volume.pool.clone());
+        let kind = volume.kind.as_str();
+        let name = &volume.name;
+        let pool = volume.pool.clone();
         self.done_in(at, &pool, format!("{kind} {name} was {done}: {}", describe(bytes)))
     }
 
@@ -274,7 +286,8 @@ impl State {
                 if volume.state == VolumeState::Ready && *bytes < volume.bytes {
                     volume.peak_bytes = volume.peak_bytes.max(volume.bytes);
                 }
-                (volume.state, volume.bytes) = (VolumeState::Ready, *bytes);
+                volume.state = VolumeState::Ready;
+                volume.bytes = *bytes;
             });
         }
     }
@@ -284,7 +297,8 @@ impl State {
         let Some(volume) = self.catalog.volumes.get(path).filter(is_live).cloned() else {
             return Ok(Outcome::Unchanged);
         };
-        let (kind, name) = (volume.kind.as_str(), &volume.name);
+        let kind = volume.kind.as_str();
+        let name = &volume.name;
         if let Some(vm) = self.users_of(path).next() {
             return Err(Rejection::conflict(format!(
                 "cannot delete {kind} {name}: VM {0} or one of its checkpoints uses it; see `bell vm show {0}`",
@@ -327,9 +341,10 @@ impl State {
     /// The volumes that are useless without this VM: its seeds, snapshots, kernels and NVRAM, and disks whose restore
     /// is unfinished.
     pub(crate) fn dependent_volumes(&self, id: VmId) -> Vec<String> {
-        let Some(vm) = self.vms.get(&id).filter(|_| !self.catalog.volumes.is_empty()) else {
+        if self.catalog.volumes.is_empty() {
             return Vec::new();
-        };
+        }
+        let Some(vm) = self.vms.get(&id) else { return Vec::new() };
         let is_dependent =
             |path: &&Path| self.volume_at(path).is_some_and(|it| !it.kind.is_named());
         vm.referenced_files()
@@ -355,7 +370,9 @@ impl State {
                 _ if read_only => continue,
                 _ => "cannot be written; add the option readonly, or copy it with image=NAME",
             };
-            let (vm, kind, name) = (&spec.name, volume.kind.as_str(), &volume.name);
+            let vm = &spec.name;
+            let kind = volume.kind.as_str();
+            let name = &volume.name;
             return Err(Rejection::conflict(format!("VM {vm}: the {kind} {name} {why}")));
         }
         Ok(())

@@ -10,16 +10,15 @@ impl State {
     pub(crate) fn change_managed_ceph(&mut self, at: u64, change: ManagedChange) -> Outcome {
         let is_changed = match (change, &mut self.ceph) {
             (ManagedChange::Create { fsid, keys, path, network }, None) => {
-                let (hosts, retired, health) = Default::default();
                 self.ceph = Some(ManagedCeph {
                     fsid,
                     keys,
                     path,
                     network,
                     is_new: true,
-                    hosts,
-                    retired,
-                    health,
+                    hosts: Default::default(),
+                    retired: Default::default(),
+                    health: Health::default(),
                 });
                 true
             }
@@ -30,7 +29,9 @@ impl State {
             (ManagedChange::Retire { node, .. }, Some(ceph)) => ceph.retired.remove(&node),
             (ManagedChange::Note { is_new, hosts, health }, Some(ceph)) => {
                 let event = event(&ceph.health, &health);
-                (ceph.is_new, ceph.hosts, ceph.health) = (ceph.is_new && is_new, hosts, health);
+                ceph.is_new &= is_new;
+                ceph.hosts = hosts;
+                ceph.health = health;
                 if let Some((level, text)) = event {
                     self.event(at, level, EventSubject::default(), text);
                 }
@@ -58,5 +59,8 @@ fn event(old: &Health, new: &Health) -> Option<(Level, String)> {
         CephCondition::Healthy | CephCondition::Degraded => Level::Warn,
         CephCondition::Full | CephCondition::Unavailable => Level::Error,
     };
-    is_news.then(|| (level, format!("{}. Redundancy: {}", new.summary(), new.redundancy())))
+    if !is_news {
+        return None;
+    }
+    Some((level, format!("{}. Redundancy: {}", new.summary(), new.redundancy())))
 }

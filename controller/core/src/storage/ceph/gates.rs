@@ -76,26 +76,35 @@ impl State {
     /// The cause and the remedy, if a VM needs managed Ceph and that is full.
     pub fn full_ceph(&self, vm: &Vm) -> Option<&'static str> {
         let is_full = self.ceph_health().is_some_and(|it| it.condition == CephCondition::Full);
-        (is_full && self.uses_ceph(vm)).then_some("Ceph is full; add disks, or delete data")
+        if !is_full || !self.uses_ceph(vm) {
+            return None;
+        }
+        Some("Ceph is full; add disks, or delete data")
     }
 
     /// The health to show and to rely on. The last round's verdict counts only if no host has gone down since.
     pub fn current_ceph_health(&self) -> Option<Health> {
         let mut health = self.ceph_health()?.clone();
         let absent = health.serving.iter().find(|it| !self.has_ceph(**it));
-        if let Some(node) = absent.filter(|_| health.condition == CephCondition::Healthy) {
+        if let Some(node) = absent
+            && health.condition == CephCondition::Healthy
+        {
             let name = self.node_name(*node);
             health.problems.insert(0, format!("{name} is not online, or has not mounted Ceph yet"));
-            (health.condition, health.needed) = (CephCondition::Degraded, health.serving.clone());
+            health.condition = CephCondition::Degraded;
+            health.needed = health.serving.clone();
         }
         Some(health)
     }
 
     /// Checks that Ceph has all its copies and daemons.
     pub(crate) fn check_ceph_whole(&self) -> Result<(), CephRisk> {
-        let unhealthy =
-            self.current_ceph_health().filter(|it| it.condition != CephCondition::Healthy);
-        unhealthy.map_or(Ok(()), |it| Err(CephRisk::Unhealthy { summary: it.summary() }))
+        if let Some(health) = self.current_ceph_health()
+            && health.condition != CephCondition::Healthy
+        {
+            return Err(CephRisk::Unhealthy { summary: health.summary() });
+        }
+        Ok(())
     }
 
     /// A warning about moving data to a storage on a Ceph that cannot lose a host.

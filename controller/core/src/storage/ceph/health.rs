@@ -123,14 +123,18 @@ impl Watch {
         let is_new = ceph.is_new && seen.is_none();
         let has_changed = (is_new, &hosts, &health) != (ceph.is_new, &ceph.hosts, &ceph.health);
         let orders = seen.map(|it| plan::orders(state, it, is_settled)).unwrap_or_default();
-        (has_changed.then_some(ManagedChange::Note { is_new, hosts, health }), orders)
+        let change =
+            if has_changed { Some(ManagedChange::Note { is_new, hosts, health }) } else { None };
+        (change, orders)
     }
 
     fn judge(&mut self, state: &State, old: &Health, evidence: Evidence<'_>, now: u64) -> Health {
         let Evidence { hosts, reports, seen } = evidence;
-        let outage = seen.map_or(Some(NO_ANSWER), |it| {
-            (it.data == Data::Inactive || !it.has_active_mds).then_some(NO_IO)
-        });
+        let outage = match seen {
+            None => Some(NO_ANSWER),
+            Some(it) if it.data == Data::Inactive || !it.has_active_mds => Some(NO_IO),
+            Some(_) => None,
+        };
         let found = outage.map(str::to_owned).into_iter().chain(host_problems(state, reports));
         self.pending =
             found.map(|it| (it.clone(), self.pending.get(&it).copied().unwrap_or(now))).collect();
@@ -171,7 +175,7 @@ impl Watch {
         );
         serving.extend(hosts.iter().filter(|it| it.is_monitor).map(|it| it.node));
         serving.extend(reports.iter().filter(|it| it.1.has_disks).map(|it| it.0));
-        let whole = seen.filter(|_| condition == CephCondition::Healthy);
+        let whole = if condition == CephCondition::Healthy { seen } else { None };
         Health {
             condition,
             problems,
@@ -192,8 +196,8 @@ impl Watch {
 
 /// Whether a healthy Ceph stops without this node.
 fn needs(seen: &Snapshot, node: NodeId) -> bool {
-    let (others, pool) =
-        (|all: &BTreeSet<NodeId>| all.iter().filter(|it| **it != node).count(), seen.redundancy());
+    let others = |all: &BTreeSet<NodeId>| all.iter().filter(|it| **it != node).count();
+    let pool = seen.redundancy();
     2 * others(&seen.quorum) <= seen.monitors.len()
         || others(&seen.mds) == 0
         || (pool.copies <= pool.copies_min && seen.osds.iter().any(|it| it.node == Some(node)))

@@ -102,11 +102,11 @@ pub(super) fn hosts(
             .map(|it| it.node),
     );
     // Add one monitor at a time, because each raises the size of the quorum.
-    let may_add = match seen.filter(|_| !ceph.is_new) {
-        Some(seen) => {
+    let may_add = match seen {
+        Some(seen) if !ceph.is_new => {
             monitors.len() < MONITORS_WANTED && monitors.iter().all(|it| seen.quorum.contains(it))
         }
-        None => ceph.is_new && monitors.is_empty(),
+        _ => ceph.is_new && monitors.is_empty(),
     };
     // Two monitors need each other, so a second is worth it only beside a copy of the data, or on the way to three.
     let able = reports
@@ -116,7 +116,9 @@ pub(super) fn hosts(
     let is_useful =
         |node: &NodeId| monitors.len() != 1 || able >= MONITORS_WANTED || reports[node].has_disks;
     let next = next_monitor(state, ceph, reports).filter(|it| may_add && is_useful(it));
-    hosts.iter_mut().for_each(|it| it.is_monitor |= Some(it.node) == next);
+    for host in &mut hosts {
+        host.is_monitor |= Some(host.node) == next;
+    }
     hosts
 }
 
@@ -154,9 +156,9 @@ pub(super) fn orders(state: &State, seen: &Snapshot, is_settled: bool) -> Vec<Or
     for node in seen.host_bytes(|_| true).into_keys() {
         let is_held = state.shutdown.cluster.is_some()
             || state.nodes.get(&node).is_some_and(|it| it.cordoned);
-        orders.extend(
-            (is_held != seen.held.contains(&node)).then_some(Order::Hold { node, is_held }),
-        );
+        if is_held != seen.held.contains(&node) {
+            orders.push(Order::Hold { node, is_held });
+        }
     }
     if is_settled {
         orders.extend(finished_upgrade(seen));
@@ -169,12 +171,15 @@ pub(super) fn orders(state: &State, seen: &Snapshot, is_settled: bool) -> Vec<Or
 fn standby_replay(state: &State, seen: &Snapshot, is_settled: bool) -> Option<Order> {
     if seen.lacks_standby_replay {
         let is_upgraded = seen.mds_versions == 1 && seen.has_active_mds && is_settled;
-        return is_upgraded.then_some(Order::SetStandbyReplay(true));
+        return if is_upgraded { Some(Order::SetStandbyReplay(true)) } else { None };
     }
     // An ordinary failover must keep its standby, which Ceph restarts when the flag is cleared.
     let is_stuck =
         !seen.has_active_mds && state.ceph.as_ref()?.health.condition == CephCondition::Unavailable;
-    (seen.mds_versions > 1 || is_stuck).then_some(Order::SetStandbyReplay(false))
+    if seen.mds_versions > 1 || is_stuck {
+        return Some(Order::SetStandbyReplay(false));
+    }
+    None
 }
 
 /// This cannot be undone, so it waits for every OSD and monitor: one that is down may be older.

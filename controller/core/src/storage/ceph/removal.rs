@@ -108,7 +108,8 @@ impl Removal {
         reports: &Reports,
         seen: &Snapshot,
     ) -> Result<(), RemovalRefusal> {
-        let (hosts, has) = (self.hosts_left(seen), seen.redundancy().copies);
+        let hosts = self.hosts_left(seen);
+        let has = seen.redundancy().copies;
         let copies = has.min(hosts.len() as u32);
         if hosts.is_empty() && self.osds_in(seen).any(|it| it.up_from > 0) {
             return Err(RemovalRefusal::NoDiskLeft);
@@ -138,7 +139,10 @@ impl Removal {
 
     /// The number of other monitors, if one is to be removed.
     fn other_monitors(&self, seen: &Snapshot) -> Option<usize> {
-        (self.is_whole_host && seen.monitors.contains(&self.node)).then(|| seen.monitors.len() - 1)
+        if !self.is_whole_host || !seen.monitors.contains(&self.node) {
+            return None;
+        }
+        Some(seen.monitors.len() - 1)
     }
 
     /// The orders that make Ceph empty the disks.

@@ -143,7 +143,10 @@ impl Snapshot {
 
     /// The nodes for which a new MDS may be waiting. Its predecessor's host had a monitor.
     pub fn awaited(&self) -> BTreeSet<NodeId> {
-        self.monitors.difference(&self.quorum).copied().filter(|_| self.is_reconnecting).collect()
+        if !self.is_reconnecting {
+            return BTreeSet::new();
+        }
+        self.monitors.difference(&self.quorum).copied().collect()
     }
 
     /// Checks that the daemons of a node's packages can join.
@@ -160,11 +163,12 @@ impl Snapshot {
     }
 
     pub fn rebuilt_percent(&self) -> Option<u32> {
+        if self.objects_to_move == 0 {
+            return None;
+        }
         let done = self.objects.saturating_sub(self.objects_to_move);
-        (done * 100)
-            .checked_div(self.objects)
-            .filter(|_| self.objects_to_move > 0)
-            .map(|it| it as u32)
+        let percent = (done * 100).checked_div(self.objects)?;
+        Some(percent as u32)
     }
 }
 

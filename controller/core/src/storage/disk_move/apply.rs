@@ -33,9 +33,14 @@ impl State {
                 if disks.is_empty() {
                     return Ok(Outcome::Unchanged);
                 }
-                let (epoch, is_switched, failure) = (runner.epoch, false, None);
-                let moving =
-                    DiskMove { epoch, disks, keep_source, bytes_per_s, is_switched, failure };
+                let moving = DiskMove {
+                    epoch: runner.epoch,
+                    disks,
+                    keep_source,
+                    bytes_per_s,
+                    is_switched: false,
+                    failure: None,
+                };
                 self.set_disk_move(id, Some(moving));
                 let request = TaskRequest { vm: id, kind: TaskKind::MoveDisk, node: None, by };
                 self.begin_task(at, request, None).inspect_err(|_| self.set_disk_move(id, None))
@@ -96,7 +101,8 @@ impl State {
         self.relocate_disk(vm, disk);
         let mut spare_name = String::new();
         self.edit_volume(&disk.to, |target| {
-            (target.state, target.bytes) = (VolumeState::Ready, bytes);
+            target.state = VolumeState::Ready;
+            target.bytes = bytes;
             if let Some(source) = source {
                 spare_name = std::mem::replace(&mut target.name, source.name);
                 target.source = source.source;
@@ -244,7 +250,8 @@ impl State {
                 "the disk has already been switched to its target; to move it back, run `bell vm disk move` again",
             )),
             Some(moving) if moving.failure.is_none() => {
-                (moving.failure, task.is_cancelled) = (Some(error), true);
+                moving.failure = Some(error);
+                task.is_cancelled = true;
                 Ok(Outcome::Done)
             }
             _ => already(task, FAILING),
@@ -265,7 +272,9 @@ impl State {
             return;
         }
         let name = vm.spec.name.clone();
-        if let Some(disk) = moving.disks.first().filter(|_| moving.is_switched) {
+        if moving.is_switched
+            && let Some(disk) = moving.disks.first()
+        {
             let text = self.release_source(&name, disk, moving.keep_source);
             self.event(at, Level::Info, EventSubject::vm(id), text);
         }

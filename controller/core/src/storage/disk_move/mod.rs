@@ -123,10 +123,10 @@ pub(crate) fn next_action(state: &State, observed: &Observed, vm: &Vm) -> Action
 /// Whether a disk move was interrupted and can be concluded: the VM's runner is alive, and still waits to be told
 /// whether to switch to the copied disk. Call this only for a VM that has no task.
 pub(crate) fn awaits_decision(state: &State, observed: &Observed, vm: &Vm) -> bool {
-    vm.place.runner().filter(|_| vm.profile.disk_move.is_some()).is_some_and(|runner| {
-        observed.vm(vm.id, runner.node, runner.boot_id, runner.epoch) == Seen::Alive
-            && !has_lost_storage(state, runner)
-    })
+    let Some(runner) = vm.place.runner() else { return false };
+    vm.profile.disk_move.is_some()
+        && observed.vm(vm.id, runner.node, runner.boot_id, runner.epoch) == Seen::Alive
+        && !has_lost_storage(state, runner)
 }
 
 /// Why a disk can never be moved, whatever the state of its VM, and the remedy.
@@ -170,7 +170,11 @@ impl State {
         let member = replication.and_then(|it| it.vms.get_mut(&vm.id));
         let first_disks = member.into_iter().flat_map(|it| &mut it.first_disks);
         let disks = specs.into_iter().flat_map(|spec| &mut spec.disks).chain(first_disks);
-        disks.filter(|it| it.path == Path::new(from)).for_each(|it| it.path = to.into());
+        for disk in disks {
+            if disk.path == Path::new(from) {
+                disk.path = to.into();
+            }
+        }
         for checkpoint in &mut vm.profile.checkpoints {
             let copy = checkpoint.copies.remove(from);
             checkpoint.copies.extend(copy.map(|copy| (to.clone(), copy)));
@@ -207,9 +211,13 @@ impl State {
                 return Err(Rejection::conflict(format!("cannot move disk {path}: {why}")));
             }
         }
-        let kept = paths.iter().filter(|_| keep_source);
-        let kept = kept.filter_map(|path| self.volume_at(Path::new(path))).map(|it| it.bytes);
-        self.check_quota(&vm.profile.pool, Amounts::disk(kept.fold(0, u64::saturating_add)))
+        let mut kept_bytes: u64 = 0;
+        if keep_source {
+            for volume in paths.iter().filter_map(|path| self.volume_at(Path::new(path))) {
+                kept_bytes = kept_bytes.saturating_add(volume.bytes);
+            }
+        }
+        self.check_quota(&vm.profile.pool, Amounts::disk(kept_bytes))
     }
 
     /// Rejects a disk move if something that the move cannot update, such as the VM's saved memory, refers to the
@@ -221,15 +229,16 @@ impl State {
             self.check_owned(vm.id, "move a disk of")?;
             vm.check_not_reverting()?;
         }
-        let (name, replication) = (&vm.spec.name, self.replication_of(vm.id));
+        let name = &vm.spec.name;
+        let replication = self.replication_of(vm.id);
         let is_of_disk = |it: &HardwareChange| {
             matches!(it, HardwareChange::SetDisk(_) | HardwareChange::RemoveDisk(_))
         };
-        let why = if let Some(replication) = replication.filter(|_| !records_follow) {
+        let why = if !records_follow && let Some(replication) = replication {
             format!("it is replicated; first run `bell replication disable {}`", replication.name)
         } else if replication.is_some_and(|it| matches!(it.role, Role::Switching { .. })) {
             "its switchover is under way; wait for that".to_owned()
-        } else if let Some(checkpoint) = vm.checkpoint_names().find(|_| !records_follow) {
+        } else if !records_follow && let Some(checkpoint) = vm.checkpoint_names().next() {
             format!(
                 "its checkpoints refer to the present files; first run `bell vm checkpoint delete {name} \
                  {checkpoint}`"

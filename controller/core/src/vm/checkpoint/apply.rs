@@ -44,12 +44,14 @@ impl State {
         name: String,
         is_thin: bool,
     ) -> Applied {
-        let (vm, by) = (request.vm, request.actor());
+        let vm = request.vm;
+        let by = request.actor();
         let name = if name.is_empty() { format!("checkpoint-{}", self.next_task) } else { name };
         if let Some(refusal) = refuse_name(&name) {
             return Err(Rejection::invalid(refusal));
         }
-        let (known, vm_name) = (self.checkpoints_of(vm), self.vm_name(vm));
+        let known = self.checkpoints_of(vm);
+        let vm_name = self.vm_name(vm);
         let of_disks = self.vms.get(&vm).and_then(|vm| vm.profile.checkpoint(&name));
         if of_disks.is_some() || known.iter().any(|checkpoint| checkpoint.name == name) {
             let text =
@@ -63,7 +65,10 @@ impl State {
                 known[0].name
             )));
         }
-        let reserve_bytes = self.vms.get(&vm).map_or(Ok(0), |vm| self.checkpoint_reserve(vm))?;
+        let reserve_bytes = match self.vms.get(&vm) {
+            Some(vm) => self.checkpoint_reserve(vm)?,
+            None => 0,
+        };
         let begun = self.begin_task(at, request, Some(format!("{name}, requested by {by}")))?;
         if let (&Outcome::Task(task), Some(vm)) = (&begun, self.vms.get_mut(&vm)) {
             vm.checkpoints.push(Checkpoint {
@@ -103,7 +108,8 @@ impl State {
         self.check_disks_in_pool(&before, &spec)?;
         self.check_disks_free(&spec)?;
         before.check_stays_quarantined(&spec)?;
-        let (id, because) = (before.id, format!("checkpoint {name}, requested by {}", request.by));
+        let id = before.id;
+        let because = format!("checkpoint {name}, requested by {}", request.by);
         let shown = taken.shown.or(before.shown.clone());
         let mut vm = Vm { spec, shown, needs: taken.needs, ..before.clone() };
         self.check_vm_quota(&vm)?;
@@ -135,7 +141,9 @@ impl State {
         let Some(before) = vm.untouched.take() else { return };
         vm.spec = vm.spec_of(&before);
         vm.profile.generation_seed = vm.profile.seed_before_revert;
-        (vm.place, vm.desired, vm.pending) = (Place::Stopped, Desired::Stopped, None);
+        vm.place = Place::Stopped;
+        vm.desired = Desired::Stopped;
+        vm.pending = None;
         vm.end_return();
     }
 
@@ -153,7 +161,8 @@ impl State {
             ))
         })?;
         found.taken.as_ref().ok_or_else(|| {
-            let (name, task) = (&found.name, found.task);
+            let name = &found.name;
+            let task = found.task;
             Rejection::conflict(format!(
                 "checkpoint {name} of VM {vm_name} is still being taken, by task {task}"
             ))
@@ -179,7 +188,8 @@ impl State {
     /// Deletes a checkpoint from the state at once, and begins a task that only removes its files.
     fn delete_checkpoint(&mut self, at: u64, request: TaskRequest, name: &str) -> Applied {
         self.taken(request.vm, name)?;
-        let (vm, vm_name) = (request.vm, self.vm_name(request.vm));
+        let vm = request.vm;
+        let vm_name = self.vm_name(request.vm);
         let restores_it = |vm: &&Vm| vm.coming_back().is_some_and(|it| it.name == name);
         if let Some(vm) = self.vms.get(&vm).filter(restores_it) {
             return Err(Rejection::conflict(if vm.untouched.is_some() {
@@ -214,19 +224,21 @@ impl State {
     /// Rejects a discard that would leave a VM with partly reverted disks, and a delete of a VM that has checkpoints.
     pub(crate) fn check_checkpoints(&self, request: &TaskRequest) -> Result<(), Rejection> {
         let Some(vm) = self.vms.get(&request.vm) else { return Ok(()) };
-        let (name, all) = (&vm.spec.name, &vm.checkpoints);
+        let name = &vm.spec.name;
+        let all = &vm.checkpoints;
         // If the disks are partly reverted to a checkpoint, that checkpoint does not block a delete. Otherwise a VM
         // whose revert cannot finish could never be deleted.
         let is_untouched = vm.untouched.is_some();
         let kept = all.iter().filter(|checkpoint| is_untouched || !checkpoint.is_coming_back);
+        let mut kept: Vec<_> = kept.map(|it| it.name.as_str()).collect();
         // For the same reason, disk-only checkpoints do not block the VM's deletion while a revert to one of them is
         // unfinished.
-        let of_disks = vm.profile.checkpoints.iter().filter(|_| vm.profile.reverting.is_none());
-        let kept = kept.map(|it| it.name.as_str()).chain(of_disks.map(|it| it.name.as_str()));
-        let kept: Vec<_> = kept.collect();
+        if vm.profile.reverting.is_none() {
+            kept.extend(vm.profile.checkpoints.iter().map(|it| it.name.as_str()));
+        }
         // If the other site has taken the VM over, replication overwrites the disks here, so the revert need not
         // finish.
-        let reverting = vm.coming_back().filter(|_| is_untouched || self.is_owned(vm.id));
+        let reverting = if is_untouched || self.is_owned(vm.id) { vm.coming_back() } else { None };
         match (request.kind, reverting) {
             (TaskKind::Delete, _) if !kept.is_empty() => Err(Rejection::conflict(format!(
                 "cannot delete VM {name}: it has checkpoints ({}); delete them first with `bell vm checkpoint \
@@ -259,10 +271,15 @@ impl Transition<'_> {
             return Next::Failed("the reported checkpoint does not match any requested one".into());
         };
         task.measures.extend(measures);
-        let (spec, shown, needs) = (vm.spec.clone(), vm.shown.clone(), vm.needs.clone());
-        let disks = spec.disks.iter().filter(|_| state.version >= version::BY_ID);
-        let disk_bytes =
-            disks.map(|it| state.volume_at(&it.path).map_or(0, |it| it.bytes)).collect();
+        let spec = vm.spec.clone();
+        let shown = vm.shown.clone();
+        let needs = vm.needs.clone();
+        let mut disk_bytes = Vec::new();
+        if state.version >= version::BY_ID {
+            for disk in &spec.disks {
+                disk_bytes.push(state.volume_at(&disk.path).map_or(0, |it| it.bytes));
+            }
+        }
         checkpoint.taken = Some(Taken { at: *at, file, bytes, spec, shown, needs, disk_bytes });
         Next::Done(format!("checkpoint {} of VM {} was created", checkpoint.name, vm.spec.name))
     }
@@ -290,7 +307,9 @@ impl Transition<'_> {
 
 impl Vm {
     pub(crate) fn end_return(&mut self) {
-        self.checkpoints.iter_mut().for_each(|checkpoint| checkpoint.is_coming_back = false);
+        for checkpoint in &mut self.checkpoints {
+            checkpoint.is_coming_back = false;
+        }
     }
 
     /// Describes the state of a saved VM that no node could resume, and the remedy.

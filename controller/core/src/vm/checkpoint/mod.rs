@@ -78,12 +78,13 @@ impl Taken {
 pub(crate) fn refuse_name(name: &str) -> Option<String> {
     let is_plain = |it: char| it.is_ascii_alphanumeric() || "-_.".contains(it);
     let is_good = !name.is_empty() && name.len() <= NAME_CHARS_MAX && name.chars().all(is_plain);
-    (!is_good).then(|| {
-        format!(
-            "`{name}` is not a valid checkpoint name: use up to {NAME_CHARS_MAX} letters, digits, hyphens, \
-             underscores and dots"
-        )
-    })
+    if is_good {
+        return None;
+    }
+    Some(format!(
+        "`{name}` is not a valid checkpoint name: use up to {NAME_CHARS_MAX} letters, digits, hyphens, \
+         underscores and dots"
+    ))
 }
 
 impl Vm {

@@ -95,6 +95,9 @@ impl Vm {
             [&self.spec, &changed(self, &self.changes).spec].map(|it| cd_in(it, is_second));
         let inserted = next.as_ref().map(|cd| cd.path.as_path());
         if inserted == wanted {
+            if self.place.runner().is_none() {
+                return Vec::new();
+            }
             // Repeat the pending CD changes, so that a failed hotplug is tried again.
             let is_about_cd = |change: &&HardwareChange| match change {
                 HardwareChange::RemoveDisk(path) => {
@@ -102,14 +105,15 @@ impl Vm {
                 }
                 other => other.disk().is_some_and(|it| is_cd(it) && it.is_second_cd() == is_second),
             };
-            let pending = self.changes.iter().filter(|_| self.place.runner().is_some());
-            return pending.filter(is_about_cd).cloned().collect();
+            return self.changes.iter().filter(is_about_cd).cloned().collect();
         }
         // If the guest still has this CD, reuse its slot and serial number, so that the change only cancels the pending
         // removal.
         let insert = |path: &Path| {
             let mut new = disk_on(DiskBus::Cdrom, path);
-            new.options.serial.extend(is_second.then_some(SECOND_CD_SERIAL));
+            if is_second {
+                new.options.serial.push_str(SECOND_CD_SERIAL);
+            }
             known.filter(|cd| cd.path == path).unwrap_or(new)
         };
         let eject = inserted.map(|path| HardwareChange::RemoveDisk(path.into()));

@@ -11,9 +11,12 @@ use crate::state::{State, Vm};
 impl Vm {
     /// Applies those of the changes that the running guest can take. Returns whether there were any.
     pub(crate) fn grow(&mut self, wanted: &[HardwareChange]) -> Result<bool, Rejection> {
+        if self.place.runner().is_none() {
+            return Ok(false);
+        }
         let spec = &mut self.spec;
         let before = (spec.vcpus, spec.memory_mib);
-        for change in wanted.iter().filter(|_| self.place.runner().is_some()) {
+        for change in wanted {
             match *change {
                 HardwareChange::Vcpus(vcpus)
                     if vcpus > spec.vcpus && vcpus <= spec.ext.max_vcpus =>
@@ -23,7 +26,8 @@ impl Vm {
                 HardwareChange::MemoryMib(mib)
                     if mib > spec.memory_mib && mib <= spec.ext.max_memory_mib =>
                 {
-                    let (added, step) = (mib - spec.memory_mib, spec.memory_step_mib());
+                    let added = mib - spec.memory_mib;
+                    let step = spec.memory_step_mib();
                     if !added.is_multiple_of(step) {
                         return Err(Rejection::invalid(format!(
                             "VM {} has {} MiB of memory, and grows in steps of {step} MiB while it runs; add a \

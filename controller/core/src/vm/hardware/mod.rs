@@ -279,7 +279,8 @@ impl HardwareChange {
             Self::Revision(revision) => {
                 spec.ext.revision = *revision;
                 if !spec.is_revised() {
-                    (spec.ext.keeps_firmware, spec.ext.clock_offset_minutes) = (false, 0);
+                    spec.ext.keeps_firmware = false;
+                    spec.ext.clock_offset_minutes = 0;
                 }
             }
             Self::SecureBoot(is_on) => {
@@ -480,7 +481,9 @@ fn remove_nic(vm: &mut Vm, mac: Mac) {
 /// A copy of the VM with these changes applied.
 pub fn changed(vm: &Vm, changes: &[HardwareChange]) -> Vm {
     let mut next = vm.clone();
-    changes.iter().for_each(|change| change.make(&mut next));
+    for change in changes {
+        change.make(&mut next);
+    }
     next
 }
 
@@ -544,12 +547,15 @@ impl State {
     /// Records the sector sizes of a VM's managed disks, so that each keeps its own when it is attached again.
     pub(crate) fn note_sector_sizes(&mut self, id: VmId) {
         let Some(Vm { spec, .. }) = self.vms.get(&id) else { return };
-        let changed = spec.disks.iter().filter(|disk| !disk.read_only).filter_map(|disk| {
-            let (was, is) =
-                (self.volume_at(&disk.path)?.has_large_sectors, spec.has_large_sectors(&disk.path));
-            (was != is).then(|| (disk.path.display().to_string(), is))
-        });
-        for (path, are_large) in Vec::from_iter(changed) {
+        let mut changed = Vec::new();
+        for disk in spec.disks.iter().filter(|disk| !disk.read_only) {
+            let Some(volume) = self.volume_at(&disk.path) else { continue };
+            let are_large = spec.has_large_sectors(&disk.path);
+            if volume.has_large_sectors != are_large {
+                changed.push((disk.path.display().to_string(), are_large));
+            }
+        }
+        for (path, are_large) in changed {
             self.edit_volume(&path, |volume| volume.has_large_sectors = are_large);
         }
     }

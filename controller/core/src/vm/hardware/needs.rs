@@ -104,7 +104,7 @@ pub fn needs(spec: &Spec, boots: bool) -> impl Iterator<Item = Need> + use<> {
     if !spec.ext.settings.is_empty() {
         settings.extend(spec.ext.settings.iter().map(|(setting, _)| Need::Setting(setting)));
     }
-    all.into_iter().filter_map(|(need, applies)| applies.then_some(need)).chain(settings)
+    all.into_iter().filter(|(_, applies)| *applies).map(|(need, _)| need).chain(settings)
 }
 
 /// The first need of the VM that the node does not meet.

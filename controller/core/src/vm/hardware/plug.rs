@@ -32,7 +32,9 @@ impl State {
         let Some(vm) = self.vms.get(&request.vm) else {
             return Err(Rejection::not_found(format!("there is no VM {}", request.vm)));
         };
-        if let Some(task) = self.blocking_task(vm).filter(|_| vm.place.runner().is_some()) {
+        if vm.place.runner().is_some()
+            && let Some(task) = self.blocking_task(vm)
+        {
             return Err(self.busy(&vm.spec.name, task));
         }
         let new_changes = vm.not_yet_pending(&hardware);
@@ -109,16 +111,17 @@ fn result_text(
     problems: &[String],
 ) -> String {
     let name = &vm.spec.name;
-    let made =
-        (!made.is_empty()).then(|| format!("VM {name} was reconfigured: {}", in_words(made)));
-    let late = (!late.is_empty() && task.kind == TaskKind::Plug).then(|| {
+    let mut parts = Vec::new();
+    if !made.is_empty() {
+        parts.push(format!("VM {name} was reconfigured: {}", in_words(made)));
+    }
+    if !late.is_empty() && task.kind == TaskKind::Plug {
         let why = problems.join("; ");
-        format!(
+        parts.push(format!(
             "VM {name} has changes pending until its next stop: {} (hotplug failed: {why})",
             in_words(late)
-        )
-    });
-    let parts: Vec<_> = made.into_iter().chain(late).collect();
+        ));
+    }
     match (parts.is_empty(), task.log.last()) {
         // There is no hardware change to report, so keep the task's last log line as its result.
         (true, Some(before)) => before.text.clone(),

@@ -41,8 +41,11 @@ impl State {
 
     /// The MAC addresses that a VM has, or gets with a pending change.
     fn macs_of(&self, vm: &Vm) -> BTreeSet<Mac> {
-        let pending = (!vm.changes.is_empty()).then(|| addresses(&changed(vm, &vm.changes)));
-        addresses(vm).into_iter().chain(pending.into_iter().flatten()).collect()
+        let mut macs = BTreeSet::from_iter(addresses(vm));
+        if !vm.changes.is_empty() {
+            macs.extend(addresses(&changed(vm, &vm.changes)));
+        }
+        macs
     }
 
     /// Refuses to give VM `id` a MAC address that another VM has, or that is listed in `requested` for another VM. VM

@@ -29,7 +29,9 @@ impl State {
         volumes: &Finished,
         copied: Option<CopiedAt>,
     ) -> Applied {
-        copied.map_or(Ok(()), |copied| self.check_unchanged(copied))?;
+        if let Some(copied) = copied {
+            self.check_unchanged(copied)?;
+        }
         if self.version >= version::BY_ID {
             // Another VM may have been given one of the requested addresses while this VM's disks were being copied.
             vm.profile.attachments = self.available_attachments(vm.id, vm.profile.attachments);
@@ -49,7 +51,9 @@ impl State {
         self.finish_volumes(volumes);
         let outcome = change(self);
         if outcome.is_err() {
-            before.into_iter().for_each(|(path, volume)| self.put_volume(path, volume));
+            for (path, volume) in before {
+                self.put_volume(path, volume);
+            }
         }
         outcome
     }
@@ -80,8 +84,11 @@ impl State {
 
     pub(crate) fn change_profile(&mut self, at: u64, id: VmId, change: ProfileChange) -> Applied {
         let vm = self.vms.get(&id).ok_or_else(|| no_vm(id))?;
-        let (mut ext, mut unprotected) = (vm.spec.ext.clone(), vm.unprotected.clone());
-        let (mut profile, mut epoch, name) = (vm.profile.clone(), vm.epoch, vm.spec.name.clone());
+        let mut ext = vm.spec.ext.clone();
+        let mut unprotected = vm.unprotected.clone();
+        let mut profile = vm.profile.clone();
+        let mut epoch = vm.epoch;
+        let name = vm.spec.name.clone();
         let mut finished = Finished::new();
         let mut level = Level::Info;
         let mut outcome = Outcome::Done;
@@ -139,7 +146,7 @@ impl State {
                 self.check_unfinished(&volumes)?;
                 self.check_joining_quota(&vm.profile.pool, &volumes)?;
                 let text = format!("checkpoint {} of VM {name} was created", checkpoint.name);
-                let secure_firmware = ext.keeps_firmware.then_some(ext.secure_boot);
+                let secure_firmware = if ext.keeps_firmware { Some(ext.secure_boot) } else { None };
                 profile.checkpoints.push(DiskCheckpoint { at, secure_firmware, ..checkpoint });
                 finished = volumes;
                 text
@@ -149,7 +156,8 @@ impl State {
                 let text = format!("VM {name} is being reverted to checkpoint {checkpoint}");
                 // The revert changes the VM's disks. Raise the epoch, so that a copy of them that is in progress fails
                 // `check_unchanged`.
-                (profile.reverting, epoch) = (Some(checkpoint), epoch.next());
+                profile.reverting = Some(checkpoint);
+                epoch = epoch.next();
                 profile.begin_generation(self.version, at);
                 text
             }
@@ -167,7 +175,8 @@ impl State {
             ProfileChange::DeleteCheckpoint { name: checkpoint }
                 if vm.is_reverting_to_lost(&checkpoint) =>
             {
-                (profile.reverting, level) = (None, Level::Warn);
+                profile.reverting = None;
+                level = Level::Warn;
                 profile.checkpoints.retain(|it| it.name != checkpoint);
                 format!(
                     "checkpoint {checkpoint} of VM {name} was deleted; the disks may be partly reverted, so check them"
@@ -237,7 +246,9 @@ impl State {
         self.check_stopped(vm)?;
         vm.check_not_reverting()?;
         vm.check_not_restoring("take a checkpoint of")?;
-        refuse_name(name).map_or(Ok(()), |why| Err(Rejection::invalid(why)))?;
+        if let Some(why) = refuse_name(name) {
+            return Err(Rejection::invalid(why));
+        }
         let vm_name = &vm.spec.name;
         if vm.profile.checkpoint(name).is_some() || vm.checkpoints.iter().any(|it| it.name == name)
         {
@@ -285,7 +296,8 @@ impl State {
             }
             return Ok(());
         };
-        let (vm_name, volume) = (&vm.spec.name, self.volume_at(Path::new(&path)));
+        let vm_name = &vm.spec.name;
+        let volume = self.volume_at(Path::new(&path));
         let disk =
             volume.map_or(format!("path={path},format=raw"), |it| format!("name={}", it.name));
         let removal = new_disk.map(|new| {
@@ -387,23 +399,22 @@ impl Vm {
     /// Refuses to use disks that may be only partly reverted.
     pub fn check_not_reverting(&self) -> Result<(), Rejection> {
         let name = &self.spec.name;
-        self.profile.reverting.as_ref().map_or(Ok(()), |checkpoint| {
-            if self.is_reverting_to_lost(checkpoint) {
-                let cause = if checkpoint == UNFINISHED_REVERT {
-                    "by a revert that the recovered configuration lacks".to_owned()
-                } else {
-                    format!("to checkpoint {checkpoint}, whose files are gone")
-                };
-                return Err(Rejection::conflict(format!(
-                    "the disks of VM {name} may be partly reverted {cause}; restore another checkpoint or a backup, \
-                     or accept the disks as they are with `bell vm checkpoint delete {name} {checkpoint}`"
-                )));
-            }
-            Err(Rejection::conflict(format!(
-                "the disks of VM {name} are not fully reverted to checkpoint {checkpoint}; finish the revert \
-                 with `bell vm checkpoint restore {name} {checkpoint}`"
-            )))
-        })
+        let Some(checkpoint) = &self.profile.reverting else { return Ok(()) };
+        if self.is_reverting_to_lost(checkpoint) {
+            let cause = if checkpoint == UNFINISHED_REVERT {
+                "by a revert that the recovered configuration lacks".to_owned()
+            } else {
+                format!("to checkpoint {checkpoint}, whose files are gone")
+            };
+            return Err(Rejection::conflict(format!(
+                "the disks of VM {name} may be partly reverted {cause}; restore another checkpoint or a backup, \
+                 or accept the disks as they are with `bell vm checkpoint delete {name} {checkpoint}`"
+            )));
+        }
+        Err(Rejection::conflict(format!(
+            "the disks of VM {name} are not fully reverted to checkpoint {checkpoint}; finish the revert \
+             with `bell vm checkpoint restore {name} {checkpoint}`"
+        )))
     }
 }
 
@@ -450,7 +461,9 @@ fn set_firewall(
             return Err(own_tap(name, mac));
         }
         profile.firewalls.retain(|(known, _)| *known != mac);
-        profile.firewalls.extend((!rules.is_empty()).then(|| (mac, rules.to_vec())));
+        if !rules.is_empty() {
+            profile.firewalls.push((mac, rules.to_vec()));
+        }
     }
     profile.firewalls.sort_by_key(|(mac, _)| *mac);
     Ok(())
@@ -459,7 +472,10 @@ fn set_firewall(
 fn check_quarantine(vm: &Vm, allowed: usize) -> Result<(), Rejection> {
     check_rule_count(allowed)?;
     let unfiltered = all_nics(vm).into_iter().find(|(_, nic)| !nic.options.tap.is_empty());
-    unfiltered.map_or(Ok(()), |(mac, _)| Err(own_tap(&vm.spec.name, mac)))
+    match unfiltered {
+        Some((mac, _)) => Err(own_tap(&vm.spec.name, mac)),
+        None => Ok(()),
+    }
 }
 
 fn own_tap(vm: &str, mac: Mac) -> Rejection {
