@@ -290,8 +290,11 @@ impl Change {
 pub fn raise(state: &State, support: &Support) -> Option<Change> {
     let each = state.controllers.keys().map(|id| support.get(id).copied().unwrap_or(FIRST));
     let to = each.min()?.min(LATEST);
+    if to <= state.version {
+        return None;
+    }
     let supported_by = state.controllers.keys().copied().collect();
-    (to > state.version).then_some(Change::RaiseVersion { to, supported_by })
+    Some(Change::RaiseVersion { to, supported_by })
 }
 
 /// Refuses a request that needs a higher version than the cluster has, and names the controllers that do not support

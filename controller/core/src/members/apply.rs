@@ -89,20 +89,16 @@ impl State {
         self.tokens.retain(|_, token| token.expires_at.saturating_add(TOKEN_MEMORY_MS) > at);
         let text =
             format!("a join token for one {} was created", role.map_or("host", MemberRole::as_str));
-        let (for_host, role) = (role.is_none(), role.unwrap_or(MemberRole::Agent));
-        let (used_by, kept_for, host_secret_hash) = (None, None, None);
-        self.tokens.insert(
-            hash,
-            Token {
-                role,
-                expires_at,
-                used_by,
-                for_host,
-                kept_for,
-                host_secret_hash,
-                last_use: None,
-            },
-        );
+        let token = Token {
+            role: role.unwrap_or(MemberRole::Agent),
+            expires_at,
+            used_by: None,
+            for_host: role.is_none(),
+            kept_for: None,
+            host_secret_hash: None,
+            last_use: None,
+        };
+        self.tokens.insert(hash, token);
         self.event(at, Level::Info, EventSubject::default(), text);
         Ok(Outcome::Done)
     }
@@ -117,7 +113,8 @@ impl State {
         self.check_newcomer(at, &hash, role, &newcomer.name, &newcomer.address)?;
         let id = self.member_id(role, &newcomer.name);
         if let Some(token) = self.tokens.get_mut(&hash) {
-            (token.used_by, token.kept_for) = (Some(newcomer.name.clone()), None);
+            token.used_by = Some(newcomer.name.clone());
+            token.kept_for = None;
         }
         let text = format!("{} joined as {}", newcomer.name, role.as_str());
         self.event(at, Level::Info, EventSubject::node(&newcomer.name), text);
@@ -146,7 +143,7 @@ impl State {
     ) -> Applied {
         let outcome = self.redeem_token(at, hash, MemberRole::Agent, newcomer)?;
         if let (Outcome::Member(id), Some(token)) = (&outcome, self.tokens.get_mut(&hash)) {
-            token.kept_for = token.for_host.then_some(NodeId(*id));
+            token.kept_for = if token.for_host { Some(NodeId(*id)) } else { None };
             token.host_secret_hash = Some(host_secret_hash);
         }
         Ok(outcome)
@@ -199,7 +196,10 @@ impl State {
                 node.name == join.name && node.address == join.address
             }
         };
-        is_same.then_some(used.member)
+        if !is_same {
+            return None;
+        }
+        Some(used.member)
     }
 
     /// A host token can be used twice: by a host's agent, and then by its controller. This refuses the second use
@@ -238,7 +238,9 @@ impl State {
         let kept_for = token.kept_for.and_then(|id| self.nodes.get(&id));
         let is_second_role = role == MemberRole::Controller
             && kept_for.is_some_and(|node| node.name == name && node.address == address);
-        if let Some(user) = token.used_by.as_ref().filter(|_| !is_second_role) {
+        if let Some(user) = &token.used_by
+            && !is_second_role
+        {
             return Err(already_used(user));
         }
         if at >= token.expires_at {
@@ -538,8 +540,8 @@ impl State {
         if !is_silent || node.boot_id != Some(boot_id) {
             return Ok(Outcome::Unchanged);
         }
-        let (name, text) =
-            (node.name.clone(), format!("fence device {device} powered off {}", node.name));
+        let name = node.name.clone();
+        let text = format!("fence device {device} powered off {}", node.name);
         node.liveness = Liveness::Fenced { proof: FenceProof::Power { device } };
         self.event(at, Level::Warn, EventSubject::node(&name), text);
         Ok(Outcome::Done)

@@ -20,20 +20,27 @@ impl Vm {
     /// restore. For a running VM, `migrating: false` checks the node as the target of a failover, which boots the VM
     /// and resumes no memory.
     pub(crate) fn lacking_on(&self, node: &Node, migrating: bool) -> Option<&str> {
-        let has_memory = self.resumes(migrating);
-        let lacking = self.needs.iter().find(|name| !node.capabilities.contains(*name));
+        if self.resumes(migrating) {
+            if let Some(name) = self.needs.iter().find(|name| !node.capabilities.contains(*name)) {
+                return Some(name);
+            }
+            // A paused VM needs the capability `PAUSED_START`. Check it separately, because it is added to `needs` only
+            // once the migration has begun.
+            let is_paused = self.paused && self.place.runner().is_some();
+            if is_paused && !node.capabilities.contains(PAUSED_START) {
+                return Some(PAUSED_START);
+            }
+        }
         // During an instant restore, the node must support such restores. An older VMM would read the disk blocks that
         // are not restored yet as zeros.
-        let for_restore = self.profile.restoring.as_ref().and_then(|_| node.lacking_for_restore());
+        if self.profile.restoring.is_some()
+            && let Some(name) = node.lacking_for_restore()
+        {
+            return Some(name);
+        }
         let is_thin = self.has_thin_checkpoint()
             || self.profile.restoring.as_ref().is_some_and(|it| it.is_from_image());
-        let for_restore = for_restore.or_else(|| is_thin.then(|| node.lacking_for_thin())?);
-        // A paused VM needs the capability `PAUSED_START`. Check it separately, because it is added to `needs` only
-        // once the migration has begun.
-        let is_paused = self.paused && self.place.runner().is_some();
-        let for_pause =
-            (is_paused && !node.capabilities.contains(PAUSED_START)).then_some(PAUSED_START);
-        lacking.map(String::as_str).or(for_pause).filter(|_| has_memory).or(for_restore)
+        if is_thin { node.lacking_for_thin() } else { None }
     }
 
     /// Whether the VM's guest will resume on its next node, instead of booting there.
@@ -79,7 +86,10 @@ impl State {
         let known = self.nodes.get(&node).filter(|node| node.may_be_in(boot_id))?;
         let is_new = known.capabilities != capabilities;
         let change = Change::NoteCapabilities { node, boot_id, capabilities };
-        (is_new && change.min_version() <= self.version).then_some(change)
+        if !is_new || change.min_version() > self.version {
+            return None;
+        }
+        Some(change)
     }
 
     pub(crate) fn note_capabilities(

@@ -125,9 +125,9 @@ impl Contact {
                 self.stage = Stage::Online { term };
                 let (node, boot_id) = self.sender();
                 let is_old = observed.has_newer(node, boot_id, self.nonce);
-                match self.change(state).filter(|_| !is_old) {
-                    Some(change) => Next::Commit(change),
-                    None => self.next(state, observed, now),
+                match self.change(state) {
+                    Some(change) if !is_old => Next::Commit(change),
+                    _ => self.next(state, observed, now),
                 }
             }
             Stage::Online { term } => {
@@ -157,7 +157,10 @@ impl Contact {
     fn unnamed(&self, state: &State) -> Option<BootId> {
         let Message::Register(new) = &self.message else { return None };
         let known = state.nodes.get(&new.node)?.boot_id?;
-        (known != new.boot_id && new.replaces != Some(known)).then_some(known)
+        if known == new.boot_id || new.replaces == Some(known) {
+            return None;
+        }
+        Some(known)
     }
 
     /// Whether the registering boot has already been replaced by a later one, which means that two hosts use one
@@ -186,7 +189,10 @@ impl Contact {
             Message::Renew { node, boot_id, .. } => {
                 let liveness = state.nodes.get(node).map(|node| &node.liveness);
                 let back = matches!(liveness, Some(Liveness::Unknown { .. }));
-                back.then_some(Change::NodeOnline { node: *node, boot_id: *boot_id })
+                if !back {
+                    return None;
+                }
+                Some(Change::NodeOnline { node: *node, boot_id: *boot_id })
             }
         }
     }
@@ -198,7 +204,10 @@ impl Contact {
         let Message::Renew { node, boot_id } = self.message else { return None };
         let said = NodeWatchdog { boot_id, nonce: self.nonce, promise: self.promise.clone()? };
         let is_new = observed.begins_to_commit(state.nodes.get(&node)?, &said);
-        is_new.then_some(Change::NoteWatchdog { node, said })
+        if !is_new {
+            return None;
+        }
+        Some(Change::NoteWatchdog { node, said })
     }
 
     fn grants(&self, state: &State) -> Vec<(VmId, Epoch)> {

@@ -54,10 +54,12 @@ impl StallDetector {
         self.last_round = now;
         let excused =
             stood_still > STALL_MS && now.saturating_sub(self.excused_at) > STALL_INTERVAL_MS_MIN;
-        if excused {
-            (self.since, self.excused_at) = (now, now);
+        if !excused {
+            return None;
         }
-        excused.then_some(stood_still)
+        self.since = now;
+        self.excused_at = now;
+        Some(stood_still)
     }
 }
 
@@ -90,8 +92,10 @@ impl StepTimer {
             }
             _ => REPLY_TIMEOUT_MS,
         };
-        let is_over = self.waited_ms(task.step_no, now) > timeout_ms;
-        is_over.then(|| saga::given_up(state, task, error)).flatten()
+        if self.waited_ms(task.step_no, now) <= timeout_ms {
+            return None;
+        }
+        saga::given_up(state, task, error)
     }
 
     /// Returns how long this step has waited. The first call for a step starts its timer.
@@ -110,18 +114,30 @@ impl StepTimer {
 /// Over the network, the load also waits for the final transfer of memory, so time is allowed for that too. The VMM
 /// itself aborts a transfer that stalls.
 pub fn reading_ms(state: &State, task: &Task) -> u64 {
-    let forecast_us = task.measures.get("predicted_outage_us").filter(|_| task.via == Via::Network);
-    let transfer_ms = forecast_us.map_or(0, |us| (us / 1000).saturating_mul(TRANSFER_MARGIN));
-    let vm = state.vms.get(&task.vm).filter(|_| matches!(task.step, Step::Load(_)));
-    let vm = vm.filter(|vm| saga::can_claim_back(state, task, vm).is_none());
-    vm.map_or(0, |vm| vm.spec.memory_mib.saturating_mul(READ_MS_PER_MIB)).max(transfer_ms)
+    let mut transfer_ms = 0;
+    if task.via == Via::Network
+        && let Some(forecast_us) = task.measures.get("predicted_outage_us")
+    {
+        transfer_ms = (forecast_us / 1000).saturating_mul(TRANSFER_MARGIN);
+    }
+    let mut load_ms = 0;
+    if matches!(task.step, Step::Load(_))
+        && let Some(vm) = state.vms.get(&task.vm)
+        && saga::can_claim_back(state, task, vm).is_none()
+    {
+        load_ms = vm.spec.memory_mib.saturating_mul(READ_MS_PER_MIB);
+    }
+    load_ms.max(transfer_ms)
 }
 
 /// Whether the agent's last report shows that the runner is still writing the state file that the task waits for.
 fn is_sealing(state: &State, observed: &Observed, task: &Task) -> bool {
-    let vm = state.vms.get(&task.vm).filter(|_| matches!(task.step, Step::Seal(_)));
-    let runner = vm.and_then(|vm| Some((vm, vm.place.runner()?)));
-    runner.and_then(|(vm, runner)| saga::reported(observed, vm, runner)) == Some(VmState::Saving)
+    if !matches!(task.step, Step::Seal(_)) {
+        return false;
+    }
+    let Some(vm) = state.vms.get(&task.vm) else { return false };
+    let Some(runner) = vm.place.runner() else { return false };
+    saga::reported(observed, vm, runner) == Some(VmState::Saving)
 }
 
 #[cfg(test)]

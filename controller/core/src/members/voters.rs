@@ -47,7 +47,10 @@ pub fn controller_on(state: &State, node: NodeId) -> Option<&Member> {
 /// The ID of the controller on a node's host, if it is a voter.
 pub(crate) fn voter_on(state: &State, observed: &Observed, node: NodeId) -> Option<u64> {
     let member = controller_on(state, node)?;
-    observed.voters.0.contains_key(&member.id).then_some(member.id)
+    if !observed.voters.0.contains_key(&member.id) {
+        return None;
+    }
+    Some(member.id)
 }
 
 /// Whether this host's controller is needed for quorum, given the other hosts that are being powered off.

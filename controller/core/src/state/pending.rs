@@ -19,7 +19,7 @@ pub enum Wait {
 impl Vm {
     pub(crate) fn set_pending(&mut self, cluster_version: u32, wait: Wait, text: String) {
         self.pending = Some(text);
-        self.wait = (cluster_version >= version::FACTS).then_some(wait);
+        self.wait = if cluster_version >= version::FACTS { Some(wait) } else { None };
     }
 
     /// Clears [`Vm::pending`] if the VM is waiting for the reason `ended`.

@@ -60,7 +60,7 @@ const WAIT_FOR_VM_TASKS: &[Operation] = &[Operation::Backup, Operation::Switchov
 
 fn rule(new: Operation, running: Running) -> Option<Rule> {
     let Running::Work(running) = running else {
-        return WAIT_FOR_VM_TASKS.contains(&new).then_some(Rule::Waits);
+        return if WAIT_FOR_VM_TASKS.contains(&new) { Some(Rule::Waits) } else { None };
     };
     TABLE.iter().find(|row| row.0.contains(&new) && row.1.contains(&running)).map(|row| row.2)
 }
@@ -107,14 +107,15 @@ impl State {
             let other = task.work.as_ref().filter(|it| it.key != work.key)?;
             // Once a restore has taken its irreversible step, its task only waits for the VM to start and for its disks
             // to fill. So it no longer blocks other work.
-            let is_over = other.operation == Operation::RestoreBackup && other.is_committed;
+            if other.operation == Operation::RestoreBackup && other.is_committed {
+                return None;
+            }
             let excludes = |target: &&Target| match target {
                 Target::NewVm(_) => wanted == Rule::Refused,
                 Target::Checkpoint(_) => wanted == Rule::Refused && work.vms().eq(other.vms()),
                 _ => is_exclusive(work, target) && applies(Running::Work(other.operation)),
             };
-            let shared = work.targets.intersection(&other.targets).find(excludes);
-            let shared = shared.filter(|_| !is_over)?;
+            let shared = work.targets.intersection(&other.targets).find(excludes)?;
             let text =
                 busy_with(&self.target_name(shared), task.id, self.subject_for(work.vms(), task));
             Some(Obstacle { task: task.id, key: other.key.clone(), text })
@@ -124,11 +125,18 @@ impl State {
             let text = self.busy_text(&self.vm_name(id), task.id);
             // A backup need not wait for a start that has no node yet. Such a start can wait for days, and touches no
             // disk meanwhile.
-            let is_idle = work.operation == Operation::Backup && self.waits_while_off(id);
-            (!is_idle).then_some(Obstacle { task: task.id, key: String::new(), text })
+            if work.operation == Operation::Backup && self.waits_while_off(id) {
+                return None;
+            }
+            Some(Obstacle { task: task.id, key: String::new(), text })
         };
-        let mut vms = work.vms().filter(|_| applies(Running::VmTask));
-        self.active_cluster_tasks().chain(local).find_map(of_work).or_else(|| vms.find_map(of_vm))
+        if let Some(obstacle) = self.active_cluster_tasks().chain(local).find_map(of_work) {
+            return Some(obstacle);
+        }
+        if !applies(Running::VmTask) {
+            return None;
+        }
+        work.vms().find_map(of_vm)
     }
 
     /// Refuses work if, since its request was checked, the deletion of its VM has begun or the name that it needs was
@@ -187,8 +195,10 @@ impl State {
     ) -> &'a str {
         let mut pools = vms.into_iter().filter_map(|id| Some(&self.vms.get(&id)?.profile.pool));
         let is_hidden = pools.any(|pool| !pool.is_empty() && *pool != task.pool);
-        let work = task.work.as_ref().filter(|_| is_hidden);
-        work.map_or(&task.subject, |work| work.operation.as_str())
+        match &task.work {
+            Some(work) if is_hidden => work.operation.as_str(),
+            _ => &task.subject,
+        }
     }
 
     /// The end of an error message about a volume: "is still being created", with the task and the remedy.

@@ -144,7 +144,10 @@ struct CallerKeys {
 impl Keys {
     pub fn get(&self, caller: &str, id: &Hash, now_ms: u64) -> Option<&Key> {
         let key = self.0.get(caller)?.keys.iter().rfind(|key| key.id == *id)?;
-        (!key.has_expired(now_ms)).then_some(&**key)
+        if key.has_expired(now_ms) {
+            return None;
+        }
+        Some(&**key)
     }
 
     pub fn all(&self) -> impl Iterator<Item = (&String, &Key)> {

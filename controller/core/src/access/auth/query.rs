@@ -114,11 +114,17 @@ impl Auth {
         let Some(groups) = groups else {
             let has_access =
                 sessions.next().is_some() || tokens.any(|it| it.refused_from_ms.is_none());
-            return has_access.then(|| AuthChange::NoteDisabledAccount { user: user.to_owned() });
+            if !has_access {
+                return None;
+            }
+            return Some(AuthChange::NoteDisabledAccount { user: user.to_owned() });
         };
         let differs = sessions.any(|it| it.groups != groups)
             || tokens.any(|it| it.groups != groups || it.refused_from_ms.is_some());
-        differs.then(|| AuthChange::NoteAccount { user: user.to_owned(), groups })
+        if !differs {
+            return None;
+        }
+        Some(AuthChange::NoteAccount { user: user.to_owned(), groups })
     }
 
     /// Whether [`super::AuthChange::Expire`] would remove anything.

@@ -205,7 +205,10 @@ impl State {
     /// until the first change after the sharing ends. The quota is not checked, because the VM already uses the
     /// volumes.
     pub(crate) fn move_volumes_to_pool(&mut self, id: VmId) {
-        let Some(vm) = self.vms.get(&id).filter(|_| !self.pools.all.is_empty()) else { return };
+        if self.pools.all.is_empty() {
+            return;
+        }
+        let Some(vm) = self.vms.get(&id) else { return };
         let pool = vm.profile.pool.clone();
         let paths = self.volumes_joining(vm).into_iter().map(|(path, _)| path.clone());
         for path in Vec::from_iter(paths) {
@@ -225,8 +228,10 @@ fn check_granted(
     if names.len() > GRANTED_MAX {
         return Err(Rejection::invalid(format!("a pool can have at most {GRANTED_MAX} {what}s")));
     }
-    names.difference(old).find(|name| !exists(name)).map_or(Ok(()), |name| {
+    if let Some(name) = names.difference(old).find(|name| !exists(name)) {
         let name = excerpt(name);
-        Err(Rejection::not_found(format!("there is no {what} `{name}`; see `bell {what} list`")))
-    })
+        let text = format!("there is no {what} `{name}`; see `bell {what} list`");
+        return Err(Rejection::not_found(text));
+    }
+    Ok(())
 }

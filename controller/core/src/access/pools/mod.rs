@@ -61,8 +61,10 @@ impl Pool {
 
     /// The storage for a new disk whose request names no storage.
     pub fn first_storage(&self) -> &str {
-        let other = self.storages.first().filter(|_| !self.has_storage(DEFAULT_STORAGE));
-        other.map_or(DEFAULT_STORAGE, String::as_str)
+        match self.storages.first() {
+            Some(other) if !self.has_storage(DEFAULT_STORAGE) => other,
+            _ => DEFAULT_STORAGE,
+        }
     }
 }
 
@@ -145,9 +147,11 @@ impl Vm {
     /// The VM's quota usage, without its volumes. The largest of three sizes counts: the current one, the one after the
     /// pending changes, and the one that the VM gets back if a checkpoint restore is undone. A standby counts too.
     pub fn share(&self) -> Amounts {
-        let (mut vcpus, mut memory_mib) = (self.spec.vcpus, self.spec.memory_mib);
+        let mut vcpus = self.spec.vcpus;
+        let mut memory_mib = self.spec.memory_mib;
         if let Some(before) = &self.untouched {
-            (vcpus, memory_mib) = (vcpus.max(before.vcpus), memory_mib.max(before.memory_mib));
+            vcpus = vcpus.max(before.vcpus);
+            memory_mib = memory_mib.max(before.memory_mib);
         }
         for change in &self.changes {
             match change {
@@ -159,7 +163,8 @@ impl Vm {
         let taken = self.checkpoints.iter().map(crate::Checkpoint::quota_bytes);
         let disk_bytes = taken.fold(self.profile.checkpoint_reserve_bytes, u64::saturating_add);
         let vmms = 1 + u64::from(self.profile.fault_tolerance.is_on());
-        let (vcpus, memory_mib) = (u64::from(vcpus) * vmms, memory_mib.saturating_mul(vmms));
+        let vcpus = u64::from(vcpus) * vmms;
+        let memory_mib = memory_mib.saturating_mul(vmms);
         Amounts { vms: 1, vcpus, memory_mib, disk_bytes }
     }
 
@@ -197,7 +202,8 @@ impl State {
         if pool.is_empty() {
             return Ok(());
         }
-        let (quota, used) = (self.pools.get(pool)?.quota, self.used_by_pool(pool));
+        let quota = self.pools.get(pool)?.quota;
+        let used = self.used_by_pool(pool);
         let [quota, used, growth, excess] =
             [quota, used, growth, used.plus(growth).minus(quota)].map(Amounts::parts);
         let is_exceeded =
@@ -232,7 +238,8 @@ impl State {
 
     /// The volumes that must move into the VM's pool, with their paths.
     pub(crate) fn volumes_joining(&self, vm: &Vm) -> Vec<(&String, &Volume)> {
-        let (pool, files) = (&vm.profile.pool, vm.referenced_files().into_iter());
+        let pool = &vm.profile.pool;
+        let files = vm.referenced_files().into_iter();
         let volumes = files.filter_map(|path| self.catalog.volumes.get_key_value(path.to_str()?));
         let joins = |(path, volume): &(&String, &Volume)| {
             let counts =
@@ -270,8 +277,12 @@ pub(crate) struct Usage(BTreeMap<String, Amounts>);
 impl Usage {
     pub fn of(state: &State) -> Self {
         let mut usage = Self::default();
-        state.vms.values().for_each(|vm| usage.add(&vm.profile.pool, vm.share()));
-        state.catalog.volumes.values().for_each(|volume| usage.add(&volume.pool, volume.share()));
+        for vm in state.vms.values() {
+            usage.add(&vm.profile.pool, vm.share());
+        }
+        for volume in state.catalog.volumes.values() {
+            usage.add(&volume.pool, volume.share());
+        }
         usage
     }
 

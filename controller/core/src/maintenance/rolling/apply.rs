@@ -81,7 +81,8 @@ impl State {
         let mut it = self.resumable_maintenance()?.clone();
         it.work.step_timeout_ms = step_timeout_ms.unwrap_or(it.work.step_timeout_ms);
         it.work.check()?;
-        (it.attempt, it.cancelled_by) = (it.attempt + 1, None);
+        it.attempt += 1;
+        it.cancelled_by = None;
         let task = it.task;
         self.reopen_cluster_task(at, task);
         self.log_host(at, &it, &format!("attempt {}, requested by {by}", it.attempt));
@@ -117,8 +118,11 @@ impl State {
 
     fn next_host(&mut self, at: u64, mut it: Maintenance) {
         it.hosts = it.hosts.into_iter().skip(1).collect();
-        (it.hosts_done, it.has_run, it.reboot_from) = (it.hosts_done + 1, false, None);
-        (it.attempt, it.drained) = (1, None);
+        it.hosts_done += 1;
+        it.has_run = false;
+        it.reboot_from = None;
+        it.attempt = 1;
+        it.drained = None;
         match &it.cancelled_by {
             Some(by) => self.end_as_cancelled(at, it.task, by),
             None if it.hosts.is_empty() => self.end_cluster_task(at, it.task, Ok(())),
@@ -128,7 +132,8 @@ impl State {
     }
 
     fn enter_step(&mut self, at: u64, mut it: Maintenance, step: HostStep) {
-        (it.step, it.step_no) = (step, it.step_no + 1);
+        it.step = step;
+        it.step_no += 1;
         let Some(id) = it.host() else { return };
         // A host's own shutdown drains it, but that drain ends when the host reboots. So such a host does not count as
         // already drained, and this task starts a drain of its own.
@@ -150,7 +155,9 @@ impl State {
         if step == HostStep::Drain && !is_cordoned && self.cordon(at, id, true).is_ok() {
             it.drained = Some(id);
         }
-        it.drained = it.drained.filter(|_| step != HostStep::Return || !is_ours);
+        if step == HostStep::Return && is_ours {
+            it.drained = None;
+        }
         self.maintenance = Some(it);
         if step == HostStep::Return && is_ours {
             // Ignore the error: resuming fails only if the node was removed, and this step skips a removed node.
@@ -177,7 +184,9 @@ impl State {
         match it.step {
             HostStep::Check | HostStep::MoveLeadership | HostStep::Drain if !has_begun => {
                 self.maintenance = None;
-                if let Some(node) = it.drained.filter(|_| it.step == HostStep::Drain) {
+                if it.step == HostStep::Drain
+                    && let Some(node) = it.drained
+                {
                     let _removed = self.resume_node(at, node, true);
                 }
             }
@@ -230,7 +239,8 @@ impl State {
     /// Updates the step that the cluster task displays, and logs `text` unless it is empty.
     fn log_host(&mut self, at: u64, it: &Maintenance, text: &str) {
         let name = self.host_name(it);
-        let (number, all) = (it.hosts_done + 1, it.hosts_done as usize + it.hosts.len());
+        let number = it.hosts_done + 1;
+        let all = it.hosts_done as usize + it.hosts.len();
         let step = format!("{} {name} ({number} of {all})", it.step.as_str());
         let text = if text.is_empty() { String::new() } else { format!("{name}: {text}") };
         self.note_cluster_task(at, it.task, step, text);

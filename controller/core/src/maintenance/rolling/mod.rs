@@ -168,7 +168,11 @@ impl State {
     /// The maintenance that is under way.
     pub fn running_maintenance(&self) -> Option<&Maintenance> {
         let maintenance = self.maintenance.as_ref()?;
-        self.cluster_tasks.get(&maintenance.task)?.outcome.is_none().then_some(maintenance)
+        let task = self.cluster_tasks.get(&maintenance.task)?;
+        if task.outcome.is_some() {
+            return None;
+        }
+        Some(maintenance)
     }
 
     /// Whether a rolling maintenance is currently servicing this host, so that the host's agent and controller may be

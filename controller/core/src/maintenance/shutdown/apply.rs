@@ -76,7 +76,8 @@ impl State {
         let applies = |it: &&mut Parked| it.returns && is_operators_stop(*kind, &request.actor());
         let Some(parked) = self.shutdown.parked.get_mut(vm).filter(applies) else { return outcome };
         parked.returns = false;
-        let (name, kind) = (self.vm_name(*vm), kind.noun());
+        let name = self.vm_name(*vm);
+        let kind = kind.noun();
         let text = format!("VM {name} stays down after the shutdown: {by} requested a {kind}");
         self.event(at, Level::Info, EventSubject::vm(*vm), text);
         if outcome == Outcome::Unchanged { Outcome::Done } else { outcome }
@@ -116,13 +117,12 @@ impl State {
         let subject = count(live.len());
         self.shutdown.parked.extend(live.into_iter().map(|it| (it.vm, it)));
         let task = self.begin_cluster_task(at, ClusterTaskKind::ClusterShutdown, subject, &by);
-        let (phase, node_timeout_ms) = (ShutdownPhase::Stopping, 0);
         self.shutdown.cluster = Some(ClusterShutdown {
             task,
-            phase,
+            phase: ShutdownPhase::Stopping,
             mode,
             guest_timeout_ms,
-            node_timeout_ms,
+            node_timeout_ms: 0,
             by,
             since: at,
             auto_start: None,
@@ -158,7 +158,7 @@ impl State {
         let online = self.nodes.values().filter(|node| node.is_online());
         let boots = online.filter_map(|node| node.boot_id).collect();
         if let Some(shutdown) = &mut self.shutdown.cluster {
-            shutdown.auto_start = is_wanted.then_some(AutoStart { boots });
+            shutdown.auto_start = if is_wanted { Some(AutoStart { boots }) } else { None };
         }
     }
 
@@ -179,9 +179,11 @@ impl State {
         self.shutdown.parked.retain(|_, it| it.returns);
         // Put the parked VMs back into the stage `Waiting`. Skip a VM whose guest is already shutting down, so that its
         // timeout stays in force.
-        let reset =
-            self.shutdown.parked.values_mut().filter(|it| it.stage != ParkStage::ShuttingDown);
-        reset.for_each(|it| it.stage = ParkStage::Waiting);
+        for parked in self.shutdown.parked.values_mut() {
+            if parked.stage != ParkStage::ShuttingDown {
+                parked.stage = ParkStage::Waiting;
+            }
+        }
         let subject = count(self.shutdown.parked.len());
         let task = self.begin_cluster_task(at, ClusterTaskKind::ClusterStart, subject, &by);
         let phase = ShutdownPhase::Starting;
@@ -241,7 +243,9 @@ impl State {
                 self.shutdown.parked.insert(id, Parked { stage, ..parked });
             }
         }
-        if let Some(task) = task.filter(|_| !text.is_empty()) {
+        if let Some(task) = task
+            && !text.is_empty()
+        {
             self.note_cluster_task(at, task, &text, &text);
         }
         Outcome::Done

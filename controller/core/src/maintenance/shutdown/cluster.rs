@@ -55,7 +55,8 @@ pub(super) fn plan(
         return vec![Change::Shutdown(ShutdownChange::Finish { task: shutdown.task })];
     }
     open.sort_by_key(|(it, vm)| (Reverse(vm.map(|vm| vm.spec.priority)), it.vm));
-    let (mut changes, mut ready) = (Vec::new(), Vec::new());
+    let mut changes = Vec::new();
+    let mut ready = Vec::new();
     let mut busy: BTreeMap<Option<NodeId>, usize> = BTreeMap::new();
     let step =
         |vm, stage| Change::Shutdown(ShutdownChange::Step { task: Some(shutdown.task), vm, stage });
@@ -142,6 +143,7 @@ fn start(
         };
     }
     let has_waited = has_passed(shutdown.since, shutdown.node_timeout_ms, now);
+    let awaited_node = if has_waited { None } else { parked.node };
     match &vm.place {
         Place::Runner(runner) if !is_lost(state, runner) => VmAction::Enter(ParkStage::Done),
         // The runner is lost. Wait for the failover, unless failover is suspended.
@@ -157,10 +159,8 @@ fn start(
         }
         _ if parked.stage == ParkStage::Starting => failed("it crashed, and is being restarted"),
         _ if vm.rules.start_after.iter().any(|it| is_open(state, *it)) => VmAction::Wait,
-        _ if !has_waited && parked.node.is_some_and(|it| is_expected(state, observed, it)) => {
-            VmAction::Wait
-        }
-        _ if state.awaits_ceph(vm, parked.node.filter(|_| !has_waited)) => {
+        _ if awaited_node.is_some_and(|it| is_expected(state, observed, it)) => VmAction::Wait,
+        _ if state.awaits_ceph(vm, awaited_node) => {
             if let Some(why) = state.full_ceph(vm) {
                 failed(why)
             } else if has_passed(shutdown.since, shutdown.node_timeout_ms + CEPH_MS, now) {

@@ -40,7 +40,9 @@ impl State {
         // A host with a controller or with Ceph must also wait for the VMs of other hosts: if it went down first, the
         // cluster could lose its quorum or its storage.
         let is_needed = controller_on(self, node.id).is_some() || self.serves_ceph(node.id);
-        if let Some(shutdown) = self.shutdown.cluster.as_ref().filter(|_| self.is_shut_down()) {
+        if let Some(shutdown) = &self.shutdown.cluster
+            && self.is_shut_down()
+        {
             let open = self.shutdown.parked.values().filter(|it| !it.stage.is_final());
             let elsewhere = open.filter(|it| it.node != Some(node.id));
             let others = if is_needed { elsewhere.count() } else { 0 };

@@ -85,7 +85,8 @@ impl AutoStart {
     /// Whether the power has returned. One host that reboots while most others have yet to power off is no sign of
     /// that. But a host that never lost power, or never returns, must not keep the cluster down.
     fn is_due(&self, state: &State) -> bool {
-        let (mut rebooted, mut still_up) = (0_usize, 0_usize);
+        let mut rebooted = 0_usize;
+        let mut still_up = 0_usize;
         for node in state.nodes.values().filter(|node| node.is_online()) {
             if node.boot_id.is_some_and(|boot| self.boots.contains(&boot)) {
                 still_up += 1;
@@ -264,20 +265,24 @@ impl State {
 
     /// The node on which a VM ran before a shutdown took it down.
     pub(crate) fn former_node(&self, vm: &Vm) -> Option<NodeId> {
-        self.shutdown.parked.get(&vm.id).filter(|_| vm.place.runner().is_none())?.node
+        if vm.place.runner().is_some() {
+            return None;
+        }
+        self.shutdown.parked.get(&vm.id)?.node
     }
 
     /// How long the VM's guest may take to shut down during a cluster or host shutdown. After that the VM is powered
     /// off.
     pub fn guest_timeout_ms(&self, vm: VmId) -> Option<u64> {
         let parked = self.shutdown.parked.get(&vm)?;
-        let of_host = || {
-            let leaving = parked.node.and_then(|node| self.shutdown.leaving.get(&node));
-            leaving.map_or(GUEST_TIMEOUT_MS, Leaving::guest_timeout_ms)
-        };
-        let timeout_ms =
-            self.shutdown.cluster.as_ref().map_or_else(of_host, |it| it.guest_timeout_ms);
-        (parked.stage == ParkStage::ShuttingDown).then_some(timeout_ms)
+        if parked.stage != ParkStage::ShuttingDown {
+            return None;
+        }
+        if let Some(shutdown) = &self.shutdown.cluster {
+            return Some(shutdown.guest_timeout_ms);
+        }
+        let leaving = parked.node.and_then(|node| self.shutdown.leaving.get(&node));
+        Some(leaving.map_or(GUEST_TIMEOUT_MS, Leaving::guest_timeout_ms))
     }
 }
 

@@ -44,9 +44,10 @@ impl State {
         let Some(task) = self.tasks.get(&id) else {
             return Err(Rejection::not_found(format!("there is no task {id}")));
         };
-        let Some(vm) = self.vms.get(&task.vm).filter(|_| task.outcome.is_none()) else {
+        if task.outcome.is_some() {
             return already(task, ENDED);
-        };
+        }
+        let Some(vm) = self.vms.get(&task.vm) else { return already(task, ENDED) };
         if task.kind == TaskKind::MoveDisk {
             return self.cancel_disk_move(at, id, by);
         }
@@ -55,7 +56,8 @@ impl State {
             Undo::Nothing => return already(task, FAILING),
             Undo::Through(step) => Next::Step(step),
         };
-        let (mut task, vm) = (task.clone(), vm.clone());
+        let mut task = task.clone();
+        let vm = vm.clone();
         task.say(at, format!("{by} asked to cancel the task"));
         task.is_cancelled = true;
         self.settle(at, task, vm, next);
@@ -80,8 +82,10 @@ impl State {
         at: u64,
         request: &TaskRequest,
     ) -> Result<Option<TaskId>, Rejection> {
-        let applies = request.kind == TaskKind::Stop && self.version >= MAINTENANCE;
-        let Some(vm) = self.vms.get(&request.vm).filter(|_| applies) else { return Ok(None) };
+        if request.kind != TaskKind::Stop || self.version < MAINTENANCE {
+            return Ok(None);
+        }
+        let Some(vm) = self.vms.get(&request.vm) else { return Ok(None) };
         let task = vm.task.and_then(|id| self.tasks.get(&id));
         // Skip a migration that waits for a node while its VM has no runner. `cancel_waiting_task` already cancels such
         // a task when the VM is stopped.
@@ -90,8 +94,10 @@ impl State {
         };
         let Some(task) = task.filter(is_in_the_way) else { return Ok(None) };
         self.check_begin(request)?;
-        let (id, error) = (task.id, cancelled_by(&request.by));
-        let (mut task, mut vm) = (task.clone(), vm.clone());
+        let id = task.id;
+        let error = cancelled_by(&request.by);
+        let mut task = task.clone();
+        let mut vm = vm.clone();
         task.say(at, format!("{} asked to stop the VM", request.by));
         if undo(&task, &vm, error.clone()).is_ok() {
             task.is_cancelled = true;

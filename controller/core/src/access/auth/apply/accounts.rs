@@ -55,7 +55,10 @@ impl State {
         let directory = self.directories.all.get(directory_of(user)?)?;
         let applies =
             self.version >= DIRECTORY_ACCOUNTS && matches!(directory.source, Source::Oidc(_));
-        applies.then_some(at.saturating_add(OIDC_TOKEN_MS))
+        if !applies {
+            return None;
+        }
+        Some(at.saturating_add(OIDC_TOKEN_MS))
     }
 
     /// Gives the tokens from before [`DIRECTORY_ACCOUNTS`] their first deadline.
