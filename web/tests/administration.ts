@@ -145,20 +145,22 @@ export function administer(page: Page, vm: string): void {
   });
 }
 
-export function removeHost(page: Page): void {
-  step('a host is removed, and the CA is rotated', async () => {
-    await eventually(() => bell('node', 'drain', 'node3'));
-    for (const member of ['node3', 'controller node3']) {
-      await open(page, '/nodes', `Actions for ${member}`, 'Remove…');
-      await field(page, 'Type node3 to confirm').fill('node3');
-      await submit(page, 'Remove');
-      await button(page, `Actions for ${member}`).waitFor({ state: 'detached' });
-    }
-    await open(page, '/cluster', 'Rotate…');
-    await submit(page, 'Rotate');
-    await button(page, 'Finish rotation…').click();
-    await page.getByLabel('Shut out those').check();
-    await submit(page, 'Finish');
-    await page.getByText('None is under way').waitFor();
-  });
+/** Removes the host of the leader, which has to hand over first. `page` shows the console of another node. */
+export async function removeHost(page: Page, host: string): Promise<void> {
+  await eventually(() => bell('node', 'drain', host));
+  for (const member of [host, `controller ${host}`]) {
+    await open(page, '/nodes', `Actions for ${member}`, 'Remove…');
+    await field(page, `Type ${host} to confirm`).fill(host);
+    await submit(page, 'Remove');
+    await button(page, `Actions for ${member}`).waitFor({ state: 'detached' });
+  }
+}
+
+export async function rotateCa(page: Page): Promise<void> {
+  await open(page, '/cluster', 'Rotate…');
+  await submit(page, 'Rotate');
+  await button(page, 'Finish rotation…').click();
+  await page.getByLabel('Shut out those').check();
+  await submit(page, 'Finish');
+  await page.getByText('None is under way').waitFor();
 }

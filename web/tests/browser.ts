@@ -157,7 +157,11 @@ export const dialog = (page: Page) => page.getByRole('dialog');
 
 export async function submit(page: Page, action: string): Promise<void> {
   await button(dialog(page), action).click();
-  await dialog(page).waitFor({ state: 'detached' });
+  try {
+    await dialog(page).waitFor({ state: 'detached' });
+  } catch (cause) {
+    throw new Error(`the dialog stays open after ${action}: ${await dialog(page).innerText()}`, { cause });
+  }
 }
 
 /** Lines with a backtick, and elements that reach beyond the screen of a phone. */

@@ -5,7 +5,7 @@ import { createHmac } from 'node:crypto';
 import { after, afterEach } from 'node:test';
 import { gzipSync } from 'node:zlib';
 import type { Page, Request } from 'playwright-core';
-import { administer, removeHost } from './administration.js';
+import { administer, removeHost, rotateCa } from './administration.js';
 import {
   button,
   dialog,
@@ -535,4 +535,10 @@ step('the console says when there is no quorum, keeps its data, and recovers', a
   assert.equal(await notice.count(), 0);
 });
 
-removeHost(admin);
+step('the host of the leader is removed, and the CA is rotated', async () => {
+  const leader = await healthy(admin);
+  await admin.close();
+  const page = await logIn(browser, others(leader)[0]);
+  await removeHost(page, `node${leader}`);
+  await rotateCa(page);
+});

@@ -1,6 +1,6 @@
 import createClient from 'openapi-fetch';
 import { createStore } from '../state/store';
-import { errorFromBody, unreachable } from './error';
+import { ApiError, errorFromBody, unreachable } from './error';
 import type { paths } from './schema';
 
 export const BASE = '/api/v1';
@@ -9,8 +9,29 @@ export const CSRF = { 'X-Bellwether-Csrf': '1' };
 /** Counts the replies that said that there is no valid session. */
 export const rejections = createStore(0);
 
-/** Like `fetch`, but every failure is thrown as an `ApiError`. */
+/** For this long, a change is sent again while the cluster answers that it has not begun it. */
+const ELECTION_MS = 5000;
+const RETRY_INTERVAL_MS = 250;
+
+/**
+ * Like `fetch`, but every failure is thrown as an `ApiError`. A change waits for an election, which may be its own
+ * doing: a leader that is to be removed hands over first. Views repeat their queries themselves.
+ */
 export async function send(request: Request): Promise<Response> {
+  if (request.method === 'GET') return sendOnce(request);
+  const deadline = performance.now() + ELECTION_MS;
+  for (;;) {
+    try {
+      return await sendOnce(request.clone());
+    } catch (error) {
+      const wasNotBegun = error instanceof ApiError && error.code === 'no_quorum';
+      if (!wasNotBegun || performance.now() > deadline) throw error;
+    }
+    await new Promise((resolve) => setTimeout(resolve, RETRY_INTERVAL_MS));
+  }
+}
+
+async function sendOnce(request: Request): Promise<Response> {
   const response = await fetch(request).catch((error: unknown) => {
     throw request.signal.aborted ? error : unreachable(request.method);
   });

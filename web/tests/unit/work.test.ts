@@ -1,7 +1,7 @@
-// Long work against scripted replies.
+// Changes and long work against scripted replies.
 
 import assert from 'node:assert/strict';
-import { afterEach, test } from 'node:test';
+import { afterEach, mock, test } from 'node:test';
 import type { Destination } from '../../src/views/images/upload';
 
 type Reply = Response | 'lost';
@@ -43,6 +43,7 @@ Object.assign(globalThis, {
   },
 });
 // These read the globals above when they are loaded.
+const { send } = await import('../../src/api/client');
 const { runTask } = await import('../../src/api/task');
 const { runWork, works } = await import('../../src/state/work');
 const { resumeKey, upload } = await import('../../src/views/images/upload');
@@ -174,4 +175,28 @@ scripted(
   'an upload that stores nothing gives up',
   [...Array.from({ length: 5 }, (): Reply[] => [refusal('not_found'), 'lost']).flat(), refusal('not_found')],
   () => assert.rejects(uploadFile(), { code: 'unreachable' }),
+);
+
+const change = () => send(new Request('/api/v1/vms', { method: 'POST', body: 'web-1' }));
+
+scripted(
+  'a change that the cluster has not begun is sent again',
+  [refusal('no_quorum'), Response.json({})],
+  async () => {
+    assert((await change()).ok);
+    assert.deepEqual(requests, Array(2).fill({ line: 'POST /vms', body: 'web-1' }));
+  },
+);
+
+scripted('a change that may have begun is not sent again', [refusal('outcome_unknown')], () =>
+  assert.rejects(change(), { code: 'outcome_unknown' }),
+);
+
+scripted(
+  'a change gives up when an election brings no leader',
+  [refusal('no_quorum'), refusal('no_quorum')],
+  async () => {
+    const clock = mock.method(performance, 'now', () => requests.length * 3000);
+    await assert.rejects(change(), { code: 'no_quorum' }).finally(() => clock.mock.restore());
+  },
 );

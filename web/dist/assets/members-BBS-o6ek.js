@@ -1,0 +1,1 @@
+export{n as controllerRemoval}from"./members-CC8jIAOG.js";

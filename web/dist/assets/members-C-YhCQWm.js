@@ -1,1 +1,0 @@
-export{n as controllerRemoval}from"./members-BgiBqKY1.js";
