@@ -350,8 +350,10 @@ impl<'a> Evidence<'a> {
             Some(ClaimSeen::Damaged) => true,
         };
         // An agent has reported the path, and every node may open it.
-        let directory = self.state.cluster.as_ref()?.storage.join("state");
-        if may_have_run || file.path.parent() != Some(&directory) {
+        let cluster = self.state.cluster.as_ref()?;
+        if may_have_run
+            || !state_file::is_file_of(&file.path, &cluster.storage, self.id, file.epoch)
+        {
             return None;
         }
         let note = "has arrived saved from the other site; `bell vm restore` resumes it";

@@ -7,6 +7,8 @@ use bellwether_types::{Epoch, Handover, NodeId, StateFileRef, VmId};
 
 use crate::state::Runner;
 
+const EXTENSION: &str = "state";
+
 /// The state file that a runner has handed over.
 pub fn handed_over(storage: &Path, vm: VmId, handover: &Handover) -> StateFileRef {
     let Handover { epoch, generation, bytes, hash } = *handover;
@@ -22,7 +24,7 @@ pub(crate) fn renamed(file: StateFileRef, vm: VmId, epoch: Epoch, generation: u6
 }
 
 fn name(vm: VmId, epoch: Epoch, generation: u64) -> String {
-    format!("{vm}.{epoch}.{generation}.state")
+    format!("{vm}.{epoch}.{generation}.{EXTENSION}")
 }
 
 /// A runner has reported a sealed file that cannot be its own.
@@ -47,19 +49,13 @@ pub fn check(
     runner: &Runner,
     file: &StateFileRef,
 ) -> Result<(), UnexpectedFile> {
-    let prefix = format!("{vm}.{}.", runner.epoch);
-    let is_number = |text: &str| text.parse::<u64>().is_ok_and(|n| n.to_string() == text);
-    let name = file.path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-    let extension = if file.is_direct() { StateFileRef::DIRECT_EXTENSION } else { "state" };
-    let stem = name.strip_suffix(extension).and_then(|rest| rest.strip_suffix('.'));
-    let number = stem.and_then(|stem| stem.strip_prefix(&prefix));
+    let extension = if file.is_direct() { StateFileRef::DIRECT_EXTENSION } else { EXTENSION };
     let plain = file
         .path
         .components()
         .all(|part| matches!(part, Component::RootDir | Component::Normal(_)));
-    let expected = storage.join("state");
-    let there = file.path.parent() == Some(expected.as_path());
-    if file.epoch == runner.epoch && plain && there && number.is_some_and(is_number) {
+    let is_own = has_name(&file.path, storage, vm, runner.epoch, extension);
+    if file.epoch == runner.epoch && plain && is_own {
         Ok(())
     } else {
         Err(UnexpectedFile {
@@ -67,9 +63,25 @@ pub fn check(
             epoch: file.epoch,
             path: file.path.clone(),
             runner_epoch: runner.epoch,
-            expected_prefix: expected.join(prefix),
+            expected_prefix: storage.join("state").join(format!("{vm}.{}.", runner.epoch)),
         })
     }
+}
+
+/// Whether a reported path is `<storage>/state/<vm>.<epoch>.<n>.state`. State that was sent over the network has no
+/// file, so its name is not accepted.
+pub fn is_file_of(path: &Path, storage: &Path, vm: VmId, epoch: Epoch) -> bool {
+    has_name(path, storage, vm, epoch, EXTENSION)
+}
+
+fn has_name(path: &Path, storage: &Path, vm: VmId, epoch: Epoch, extension: &str) -> bool {
+    if path.parent() != Some(storage.join("state").as_path()) {
+        return false;
+    }
+    let Some(name) = path.file_name().and_then(|name| name.to_str()) else { return false };
+    let Some(rest) = name.strip_prefix(&format!("{vm}.{epoch}.")) else { return false };
+    let Some(number) = rest.strip_suffix(&format!(".{extension}")) else { return false };
+    number.parse::<u64>().is_ok_and(|parsed| parsed.to_string() == number)
 }
 
 #[cfg(test)]

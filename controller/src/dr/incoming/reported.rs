@@ -1,12 +1,13 @@
 //! Checks the file paths that a data mover reports for a point. The mover parses data from the untrusted other site, so
 //! the mover is not trusted either.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use bellwether_core::State;
 use bellwether_core::dr::Replication;
+use bellwether_core::vm::state_file;
 use bellwether_proto::v1;
-use bellwether_types::VmId;
+use bellwether_types::Epoch;
 use bellwether_types::text::excerpt;
 
 use super::described::Described;
@@ -41,8 +42,9 @@ pub fn check(state: &State, replication: &Replication, vm: &v1::ReplicaVm) -> Re
             return Err(foreign(vm, path));
         }
     }
+    let storage = PathBuf::from(agents::storage(state));
     if let Some(file) = &vm.memory
-        && !is_state_file(state, id, file)
+        && !state_file::is_file_of(Path::new(&file.path), &storage, id, Epoch(file.epoch))
     {
         return Err(foreign(vm, &file.path));
     }
@@ -70,15 +72,6 @@ fn is_kept(kept: &[v1::BackupSource], path: &str, is_writable: bool) -> bool {
         }
     }
     false
-}
-
-/// Whether the file's path has the form `<storage>/state/<vm>.<epoch>.<number>.state`.
-fn is_state_file(state: &State, id: VmId, file: &v1::StateFile) -> bool {
-    let prefix = Path::new(&agents::storage(state)).join(format!("state/{id}.{}.", file.epoch));
-    let Some(prefix) = prefix.to_str() else { return false };
-    let Some(rest) = file.path.strip_prefix(prefix) else { return false };
-    let Some(number) = rest.strip_suffix(".state") else { return false };
-    number.parse::<u64>().is_ok()
 }
 
 fn foreign(vm: &v1::ReplicaVm, path: &str) -> Error {

@@ -119,6 +119,29 @@ fn a_vm_that_came_back_saved_keeps_its_memory_unless_it_has_run_since() {
 }
 
 #[test]
+fn an_agent_cannot_give_a_vm_that_came_back_another_state_file() {
+    for name in ["OTHER.EPOCH.1.state", "VM.1.1.state", "VM.EPOCH.1.accepted", ".."] {
+        let (mut a, mut b, vm) = two_sites();
+        let last = runner(&a, vm);
+        switch(&mut a, &mut b, vm, [DISK_AT_A, DISK_AT_B]);
+        let epoch = Epoch(runner(&b, vm).epoch.0 + 2 * EPOCH_MARGIN);
+        let other = VmId::from_uuid(uuid::Uuid::from_u128(u128::MAX));
+        let name = name
+            .replace("OTHER", &other.to_string())
+            .replace("VM", &vm.to_string())
+            .replace("EPOCH", &epoch.to_string());
+        let path = a.state.cluster.as_ref().unwrap().storage.join("state").join(&name);
+        let file = StateFileRef { path, hash: [7; 32], epoch, bytes: 1 };
+        let generation = a.replication().generation + 1;
+        let mut case = Case::of(a, vm, last.clone());
+        case.claim(vm, &last, false, None);
+        case.survey.storage.contents.owned_generations.insert(id(), generation);
+        case.survey.storage.arrived_states.insert(vm, file.clone());
+        assert_ne!(case.settle().0, Place::Sealed { file, sealer: None }, "{name}");
+    }
+}
+
+#[test]
 fn a_vm_that_came_back_to_its_former_owner_and_was_stopped_keeps_its_disks() {
     for is_damaged in [false, true] {
         let (mut a, mut b, vm) = two_sites();
