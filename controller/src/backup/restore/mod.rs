@@ -18,7 +18,7 @@ use bellwether_core::access::pools::Amounts;
 use bellwether_core::tasks::work::Target;
 use bellwether_core::{Node, State, Vm};
 use bellwether_proto::v1;
-use bellwether_types::vm::settings::{Purpose, Setting, table};
+use bellwether_types::vm::settings::{Purpose, table};
 use bellwether_types::vm::{Hardware, Spec, VmSpec};
 use prost::Message;
 
@@ -269,6 +269,7 @@ fn draft_restore(
     } else {
         target(&state, &request, &backup)?
     };
+    let purpose = purpose_of_copy(purpose, &backup, *existing);
     let revived = record::revive(
         &state,
         record,
@@ -290,11 +291,6 @@ fn draft_restore(
         })?;
         vm.profile.restoring = None;
         notes.clear();
-    } else if backup.vm_exists && purpose == Purpose::Restore {
-        // The backup's VM has been renamed, so this is a second VM beside it.
-        for setting in Setting::named().filter(|it| !it.kept_by.contains(&Purpose::RestoreAs)) {
-            vm.spec.ext.settings.remove(setting);
-        }
     } else if purpose == Purpose::Restore {
         notes.extend(new_uuid_note(&vm, &backup));
     }
@@ -312,6 +308,16 @@ fn draft_restore(
         settings,
         notes,
     })
+}
+
+/// The purpose that decides which plain settings the restored VM keeps. If the backup's VM has only been renamed, a
+/// restore under its old name creates a second VM beside it, as a restore under a new name does.
+fn purpose_of_copy(asked: Purpose, backup: &v1::Backup, replaced: Option<&Vm>) -> Purpose {
+    if asked == Purpose::Restore && backup.vm_exists && replaced.is_none() {
+        Purpose::RestoreAs
+    } else {
+        asked
+    }
 }
 
 /// A deleted VM comes back with a new ID, which is its SMBIOS UUID unless one is set. Windows runs only on a PC.
@@ -389,4 +395,26 @@ fn replaced(old: &Spec, backup: Spec) -> Spec {
         Hardware { machine, firmware, tpm, boot_order, ..spec.options.hardware };
     spec.ext.restore(backup.ext);
     spec
+}
+
+#[cfg(test)]
+mod tests {
+    use bellwether_types::{VmId, VmRules};
+    use uuid::Uuid;
+
+    use super::*;
+
+    #[test]
+    fn a_restore_beside_the_renamed_vm_keeps_the_settings_of_a_restore_under_a_new_name() {
+        let (name, kernel) = ("web".into(), "/k".into());
+        let spec = v1::VmSpec { name, vcpus: 1, memory_mib: 64, kernel, ..Default::default() };
+        let id = VmId::from_uuid(Uuid::from_u128(7));
+        let vm = Vm::new(id, spec.try_into().unwrap(), VmRules::default(), 0);
+        let of_deleted = v1::Backup::default();
+        let of_existing = v1::Backup { vm_exists: true, ..Default::default() };
+        assert_eq!(purpose_of_copy(Purpose::Restore, &of_existing, None), Purpose::RestoreAs);
+        assert_eq!(purpose_of_copy(Purpose::Restore, &of_existing, Some(&vm)), Purpose::Restore);
+        assert_eq!(purpose_of_copy(Purpose::Restore, &of_deleted, None), Purpose::Restore);
+        assert_eq!(purpose_of_copy(Purpose::Test, &of_existing, None), Purpose::Test);
+    }
 }
