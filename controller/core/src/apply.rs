@@ -5,8 +5,7 @@ use bellwether_types::{TaskId, VmId};
 use crate::command::{Change, Command, Outcome, Rejection};
 use crate::members::apply::NewMember;
 use crate::standby::apply::Basis;
-use crate::state::{ENDED_TASKS_MAX, EVENTS_MAX, Event, Index, Level, State, Vm};
-use crate::storage::catalog::VolumeState;
+use crate::state::{ENDED_TASKS_MAX, EVENTS_MAX, Event, Level, State, Vm};
 
 /// What the `apply` function of a command returns: its outcome, or why it was rejected.
 pub(crate) type Applied = Result<Outcome, Rejection>;
@@ -200,73 +199,6 @@ impl State {
                 self.provision(at, vm, &volumes, copied)
             }
             Change::RaiseVersion { to, supported_by } => self.raise_version(at, to, &supported_by),
-        }
-    }
-
-    /// Checks the invariants that must hold after every command. Debug builds, tests and the simulator assert them.
-    pub fn invariants(&self) -> Result<(), String> {
-        for vm in self.vms.values() {
-            let epoch = match &vm.place {
-                crate::state::Place::Runner(runner) | crate::state::Place::Revoked(runner) => {
-                    runner.epoch
-                }
-                crate::state::Place::Sealed { file, .. } => file.epoch,
-                crate::state::Place::Stopped => continue,
-            };
-            if epoch > vm.epoch {
-                return Err(format!("VM {}: epoch {epoch} was never issued", vm.spec.name));
-            }
-        }
-        for task in self.active_tasks() {
-            let owned = self.vms.get(&task.vm).and_then(|vm| vm.task);
-            if owned != Some(task.id) {
-                return Err(format!("task {} works on a VM that it does not own", task.id));
-            }
-        }
-        let sealed = |vm: &Vm| matches!(vm.place, crate::state::Place::Sealed { .. });
-        if let Some(vm) = self.vms.values().find(|vm| vm.coming_back().is_some() && !sealed(vm)) {
-            return Err(format!("VM {} could run on partly reverted disks", vm.spec.name));
-        }
-        let is_in_no_file = |vm: &&Vm| matches!(&vm.place, crate::state::Place::Sealed { file, .. } if file.is_direct());
-        if let Some(vm) = self.vms.values().find(is_in_no_file) {
-            return Err(format!("VM {} is saved in state that no node can load", vm.spec.name));
-        }
-        let undoable = |vm: &&Vm| vm.untouched.is_some() && vm.coming_back().is_none();
-        if let Some(vm) = self.vms.values().find(undoable) {
-            return Err(format!("VM {} could undo a restore that is not under way", vm.spec.name));
-        }
-        let is_off = |vm: &&Vm| vm.place == crate::state::Place::Stopped || sealed(vm);
-        if let Some(vm) = self.vms.values().filter(is_off).find(|vm| vm.standby.is_some()) {
-            return Err(format!("VM {} has a standby, but no primary", vm.spec.name));
-        }
-        self.check_catalog()?;
-        self.check_backups().map_err(|broken| broken.text)?;
-        self.check_dr()?;
-        if self.index == Index::of(self) {
-            Ok(())
-        } else {
-            Err("the index does not match the state".into())
-        }
-    }
-
-    /// Checks that no two NICs or nodes share an address, and that no VM refers to a volume that is incomplete or being
-    /// deleted.
-    fn check_catalog(&self) -> Result<(), String> {
-        let of_vms = self.vms.values().flat_map(|vm| &vm.profile.attachments);
-        let overlays = self.catalog.networks.values().filter_map(|it| it.overlay.as_ref());
-        let of_nodes = overlays.flat_map(|overlay| &overlay.nodes).map(|(_, address)| *address);
-        let mut seen = std::collections::BTreeSet::new();
-        let mut addresses = of_vms.filter_map(|attachment| attachment.address).chain(of_nodes);
-        if let Some(address) = addresses.find(|address| !seen.insert(*address)) {
-            return Err(format!("the address {address} is assigned twice"));
-        }
-        let mut unready =
-            self.catalog.volumes.iter().filter(|(_, it)| it.state != VolumeState::Ready);
-        match unready.find(|(path, _)| self.users_of(path).next().is_some()) {
-            Some((path, volume)) => {
-                Err(format!("a VM uses {path}, which is {}", volume.state.as_str()))
-            }
-            None => Ok(()),
         }
     }
 

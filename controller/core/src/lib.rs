@@ -21,6 +21,7 @@ pub mod command;
 pub mod config;
 pub mod dr;
 pub mod fencing;
+mod invariants;
 pub mod legacy;
 pub mod maintenance;
 pub mod members;
@@ -42,6 +43,7 @@ pub mod vm;
 
 pub use command::{Command, Outcome, Rejection, RejectionKind};
 pub use config::Timing;
+pub use invariants::BrokenInvariant;
 pub use network::apply::all_nics;
 pub use observe::Observed;
 pub use placement::rules::ruled;

@@ -64,7 +64,7 @@ impl ProposeError {
 }
 
 /// Why leadership is not confirmed.
-#[derive(Debug, Error)]
+#[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum ConfirmError {
     #[error("confirm leadership: this controller is not the leader{}", hint(.leader))]
     NotLeader { leader: LeaderHint },

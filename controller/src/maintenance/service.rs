@@ -15,7 +15,7 @@ use bellwether_types::NodeId;
 use bellwether_types::capability::HOST_COMMANDS;
 use futures::{StreamExt, stream};
 
-use super::hosts::{controllers, list_commands};
+use super::hosts::{HostError, controllers, list_commands};
 use crate::base::commit::{commit, refusal};
 use crate::base::controller::Controller;
 use crate::base::error::Error;
@@ -188,7 +188,11 @@ async fn maintenance_host(
     let is_done = |it: &Maintenance| it.host() == Some(node.id) && it.step == HostStep::Return;
     let only_returns = wanted.is_resumed && failed.is_some_and(is_done);
     let quorum_risk = quorum.err().map(|risk| risk.to_string());
-    let obstacles = [offered.clone().err(), quorum_risk, drain.obstacle];
+    let obstacles = [
+        offered.as_ref().err().map(ToString::to_string),
+        quorum_risk,
+        drain.obstacle.map(|obstacle| obstacle.to_string()),
+    ];
     v1::MaintenanceHost {
         node: node.name.clone(),
         leader: wanted.controllers.leads(node.id),
@@ -205,36 +209,49 @@ async fn maintenance_host(
     }
 }
 
+/// Why a host cannot take part in the requested maintenance.
+#[derive(Debug, thiserror::Error)]
+enum Unfit {
+    #[error("it is not online; start it, or leave it out with --nodes")]
+    Offline,
+    #[error("its agent is too old to run commands; upgrade it by hand")]
+    OldAgent,
+    #[error(transparent)]
+    NoAnswer(#[from] HostError),
+    #[error(
+        "its agent does not run as bellwether-agent.service, so it has no default reboot command; set \
+         reboot_command in its agent.toml, and restart the agent"
+    )]
+    NoRebootCommand,
+    #[error(
+        "it has no command {name} (it has: {known}); add [commands.{name}] to its agent.toml, and restart the agent"
+    )]
+    NoSuchCommand { name: String, known: String },
+}
+
 /// Checks that a host supports the requested maintenance. Returns how long the host's maintenance command took the
 /// last time.
 async fn offered_commands(
     controller: &Controller,
     node: &Node,
     work: &HostWork,
-) -> Result<Option<u64>, String> {
+) -> Result<Option<u64>, Unfit> {
     if !node.is_online() {
-        return Err("it is not online; start it, or leave it out with --nodes".into());
+        return Err(Unfit::Offline);
     }
     if !node.capabilities.contains(HOST_COMMANDS) {
-        return Err("its agent is too old to run commands; upgrade it by hand".into());
+        return Err(Unfit::OldAgent);
     }
     let offered = list_commands(controller, node).await?;
     if work.reboot && !offered.can_reboot {
-        return Err(
-            "its agent does not run as bellwether-agent.service, so it has no default reboot \
-                    command; set reboot_command in its agent.toml, and restart the agent"
-                .into(),
-        );
+        return Err(Unfit::NoRebootCommand);
     }
     let Some(name) = &work.command else { return Ok(None) };
     if offered.names.contains(name) {
         return Ok(offered.took_ms.get(name).copied());
     }
     let known = if offered.names.is_empty() { "none".into() } else { offered.names.join(", ") };
-    Err(format!(
-        "it has no command {name} (it has: {known}); add [commands.{name}] to its agent.toml, and restart \
-         the agent"
-    ))
+    Err(Unfit::NoSuchCommand { name: name.clone(), known })
 }
 
 fn maintenance_warnings(controller: &Controller, state: &State, wanted: &Wanted) -> Vec<String> {

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use bellwether_raft::ConfirmError;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use parking_lot::Mutex;
@@ -13,7 +14,7 @@ use tokio::time::Instant;
 use crate::base::pace;
 
 /// The term that a quorum has confirmed, or why none has.
-type Confirmed = Result<u64, String>;
+type Confirmed = Result<u64, ConfirmError>;
 type Confirmation = Shared<BoxFuture<'static, Confirmed>>;
 
 #[derive(Default)]

@@ -58,11 +58,8 @@ impl NodesApi {
             return Ok(confirm(&self.controller).await?.term);
         }
         let raft = self.controller.raft.clone();
-        let asking = async move {
-            let confirmed = raft.confirm_leadership().await;
-            confirmed.map(|it| it.term).map_err(|error| error.to_string())
-        };
-        self.confirmations.join(gap, asking).await.map_err(not_started)
+        let asking = async move { Ok(raft.confirm_leadership().await?.term) };
+        self.confirmations.join(gap, asking).await.map_err(|error| not_started(error.to_string()))
     }
 
     /// How long a lease renewal may be delayed to share a leadership check with other renewals. There is no delay

@@ -10,6 +10,7 @@ use bellwether_core::reconcile::Stray;
 use bellwether_core::{Observed, State, Task, Timing};
 use bellwether_failpoint as failpoint;
 use bellwether_proto::v1;
+use bellwether_raft::ProposeError;
 use bellwether_types::TaskId;
 use futures::{StreamExt, TryStreamExt, stream};
 
@@ -32,6 +33,8 @@ pub struct Leadership {
 
 impl Leader for Leadership {
     type Agents = Commands;
+    type ProposeError = ProposeError;
+    type StrayError = Error;
 
     fn term(&self) -> u64 {
         self.term
@@ -86,14 +89,14 @@ impl Leader for Leadership {
         confirmed.inspect_err(|error| tracing::debug!(%error, "no quorum")).is_ok()
     }
 
-    async fn propose(&self, change: Change) -> Result<(), String> {
-        self.controller.propose(change).await.map(drop).map_err(|error| error.to_string())
+    async fn propose(&self, change: Change) -> Result<(), ProposeError> {
+        self.controller.propose(change).await.map(drop)
     }
 
     async fn all(
         &self,
-        proposals: Vec<impl Future<Output = Result<(), String>>>,
-    ) -> Result<(), String> {
+        proposals: Vec<impl Future<Output = Result<(), ProposeError>>>,
+    ) -> Result<(), ProposeError> {
         stream::iter(proposals).buffered(PROPOSALS_MAX).try_collect().await
     }
 
@@ -101,12 +104,12 @@ impl Leader for Leadership {
         Commands::new(self, task)
     }
 
-    async fn release_stray(&self, stray: Stray) -> Result<(), String> {
-        release_stray(self, stray).await.map_err(|error| error.to_string())
+    async fn release_stray(&self, stray: Stray) -> Result<(), Error> {
+        release_stray(self, stray).await
     }
 
-    async fn remove_stray_state(&self, stray: Stray) -> Result<(), String> {
-        remove_stray_state(self, stray).await.map_err(|error| error.to_string())
+    async fn remove_stray_state(&self, stray: Stray) -> Result<(), Error> {
+        remove_stray_state(self, stray).await
     }
 
     fn forget_progress(&self, task: TaskId) {

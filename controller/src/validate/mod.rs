@@ -194,7 +194,7 @@ impl Validation {
                 device.directory(),
                 node.name
             ))),
-            Some(word) => word.map_err(Fault::Failed),
+            Some(word) => word.map_err(|error| Fault::Failed(error.to_string())),
         }
     }
 

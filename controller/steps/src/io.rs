@@ -1,5 +1,6 @@
 //! The I/O that the steps need.
 
+use std::error::Error;
 use std::ops::Deref;
 use std::time::Duration;
 
@@ -19,6 +20,10 @@ pub type Result<T, E = Failure> = std::result::Result<T, E>;
 /// A controller during one term of its leadership.
 pub trait Leader {
     type Agents: Agents;
+    /// Why a proposal has no outcome. It may still be committed.
+    type ProposeError: Error;
+    /// Why an agent is not known to have carried out a command about a stray.
+    type StrayError: Error;
 
     fn term(&self) -> u64;
     fn timing(&self) -> &Timing;
@@ -37,17 +42,17 @@ pub trait Leader {
     fn still_leads(&self) -> bool;
     /// Asks a quorum whether this controller leads.
     async fn confirm(&self) -> bool;
-    async fn propose(&self, change: Change) -> Result<(), String>;
+    async fn propose(&self, change: Change) -> Result<(), Self::ProposeError>;
     /// Runs proposals concurrently. Fails if one does.
     async fn all(
         &self,
-        proposals: Vec<impl Future<Output = Result<(), String>>>,
-    ) -> Result<(), String>;
+        proposals: Vec<impl Future<Output = Result<(), Self::ProposeError>>>,
+    ) -> Result<(), Self::ProposeError>;
 
     /// The interface for sending the commands of a task's current step.
     fn agents(&self, task: &Task) -> Self::Agents;
-    async fn release_stray(&self, stray: Stray) -> Result<(), String>;
-    async fn remove_stray_state(&self, stray: Stray) -> Result<(), String>;
+    async fn release_stray(&self, stray: Stray) -> Result<(), Self::StrayError>;
+    async fn remove_stray_state(&self, stray: Stray) -> Result<(), Self::StrayError>;
 
     /// Further changes for a planning round to commit, in addition to those from `reconcile::plan`.
     fn also_planned(&self) -> Vec<Change> {

@@ -20,11 +20,14 @@ const LOG_INTERVAL_MS: u64 = 15_000;
 /// The operations that a maintenance needs from a leader. An error means that the step must wait, and the call is
 /// retried.
 pub trait Hosts: Leader {
+    /// Why a step must wait. Its text goes into the log of the task.
+    type Error: std::error::Error;
+
     fn controllers(&self) -> Controllers;
-    async fn check_capacity(&self, node: NodeId) -> Result<(), String>;
-    async fn move_leadership(&self, to: u64) -> Result<(), String>;
-    async fn run_command(&self, request: HostCommand<'_>) -> Result<CommandState, String>;
-    async fn validate(&self, node: NodeId) -> Result<(), String>;
+    async fn check_capacity(&self, node: NodeId) -> Result<(), Self::Error>;
+    async fn move_leadership(&self, to: u64) -> Result<(), Self::Error>;
+    async fn run_command(&self, request: HostCommand<'_>) -> Result<CommandState, Self::Error>;
+    async fn validate(&self, node: NodeId) -> Result<(), Self::Error>;
 }
 
 /// A request to run one command on a host during a rolling maintenance; see `HostCommands.RunCommand` in
@@ -143,10 +146,11 @@ async fn act(leader: &impl Hosts, it: &Maintenance) -> Progress {
         }
         Action::CheckCapacity => leader.check_capacity(node).await,
         Action::Validate => leader.validate(node).await,
-        // Keep waiting even on success: the next leader will see that this step is done.
-        Action::MoveLeadership { to } => {
-            leader.move_leadership(*to).await.and(Err("the leadership has not moved yet".into()))
-        }
+        Action::MoveLeadership { to } => match leader.move_leadership(*to).await {
+            // Keep waiting even on success: the next leader will see that this step is done.
+            Ok(()) => return retry_later(leader, "the leadership has not moved yet".into()).await,
+            Err(error) => Err(error),
+        },
         Action::Run { command: name, boot_id } => {
             return run(leader, command(*boot_id, Some(name.as_str()))).await;
         }
@@ -154,11 +158,13 @@ async fn act(leader: &impl Hosts, it: &Maintenance) -> Progress {
     };
     match checked {
         Ok(()) => Progress::Ended(HostEvent::Passed),
-        Err(reason) => {
-            leader.sleep(RETRY_DELAY).await;
-            Progress::Waiting(reason)
-        }
+        Err(error) => retry_later(leader, error.to_string()).await,
     }
+}
+
+async fn retry_later(leader: &impl Hosts, reason: String) -> Progress {
+    leader.sleep(RETRY_DELAY).await;
+    Progress::Waiting(reason)
 }
 
 async fn run(leader: &impl Hosts, request: HostCommand<'_>) -> Progress {
@@ -172,7 +178,7 @@ async fn run(leader: &impl Hosts, request: HostCommand<'_>) -> Progress {
         return Progress::Running;
     }
     match (leader.run_command(request).await, it.step) {
-        (Err(reason), _) => Progress::Waiting(reason),
+        (Err(error), _) => Progress::Waiting(error.to_string()),
         (Ok(CommandState::Failed { error, output }), _)
         | (Ok(CommandState::Interrupted { error, output }), HostStep::Run) => {
             Progress::Ended(HostEvent::Failed { error, output })

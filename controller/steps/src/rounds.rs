@@ -81,7 +81,7 @@ impl<L: Leader> Rounds<L> {
         changes
     }
 
-    async fn commit(&self, change: Change) -> Result<(), String> {
+    async fn commit(&self, change: Change) -> Result<(), L::ProposeError> {
         // Earlier commits take time, during which a silent node may have reported again.
         if self.is_overtaken(&change) {
             return Ok(());

@@ -5,7 +5,8 @@ use std::rc::Rc;
 
 use bellwether_core::command::Change;
 use bellwether_core::fencing::power::{
-    FenceDeviceStatus, SwitchAnswer, SwitchStep, is_awaited, switch_step, to_switch_off,
+    FenceDeviceError, FenceDeviceStatus, SwitchAnswer, SwitchStep, is_awaited, switch_step,
+    to_switch_off,
 };
 use bellwether_core::state::Node;
 use bellwether_types::{BootId, NodeId};
@@ -88,7 +89,7 @@ impl super::Controller {
         });
     }
 
-    fn record_status(&self, node: NodeId, word: Result<bool, String>) {
+    fn record_status(&self, node: NodeId, word: Result<bool, FenceDeviceError>) {
         let now = self.now_ms();
         let is_online = self.state().nodes.get(&node).is_some_and(Node::is_online);
         self.note_switch(node, |switch| {
@@ -117,7 +118,7 @@ impl Switch {
     }
 
     /// Whether the host is powered on. A booting host counts as on.
-    async fn status(&self) -> Result<bool, String> {
+    async fn status(&self) -> Result<bool, FenceDeviceError> {
         if self.kind == Some(FenceDeviceBehaviour::Hangs) {
             self.world.sleep(self.asker, STATUS_MAX).await;
             return Err(self.failed("switch hangs", "it did not answer in time"));
@@ -127,7 +128,7 @@ impl Switch {
     }
 
     /// Requests a power-off, then polls the power status until `switch_step` decides that the host is off or still on.
-    async fn off(&self) -> Result<(), String> {
+    async fn off(&self) -> Result<(), FenceDeviceError> {
         self.request_power_off().await?;
         let done = self.world.kernel.monotonic(self.asker);
         let mut answer = SwitchAnswer::Off;
@@ -148,7 +149,7 @@ impl Switch {
         }
     }
 
-    async fn request_power_off(&self) -> Result<(), String> {
+    async fn request_power_off(&self) -> Result<(), FenceDeviceError> {
         match self.kind {
             Some(FenceDeviceBehaviour::Works) => {
                 self.takes(200 * MS, 3 * SECOND).await;
@@ -187,8 +188,8 @@ impl Switch {
         }
     }
 
-    fn failed(&self, row: &'static str, reason: &str) -> String {
+    fn failed(&self, row: &'static str, reason: &str) -> FenceDeviceError {
         self.world.hit("switch", row);
-        reason.to_owned()
+        FenceDeviceError::Agent(reason.to_owned())
     }
 }

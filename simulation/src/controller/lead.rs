@@ -19,8 +19,14 @@ use super::commands::{Commands, SHORT, send};
 use super::{This, evictions, fence_devices};
 use crate::availability::Balancer;
 use crate::kernel::{TaskNo, nanos};
+use crate::raft::ProposeError;
 use crate::sync::{Queue, all, first};
-use crate::wire::{AgentCommand, Details};
+use crate::wire::{AgentCommand, Details, Status};
+
+/// An agent has refused a command, or has not answered.
+#[derive(Debug, thiserror::Error)]
+#[error("{}", .0.message)]
+pub struct CallFailed(Status);
 
 /// One period of leadership, identified by its term.
 #[derive(Clone)]
@@ -204,16 +210,18 @@ impl Leader {
 }
 
 impl Leadership {
-    async fn order(&self, stray: Stray, order: What, details: Details) -> Result<(), String> {
+    async fn order(&self, stray: Stray, order: What, details: Details) -> Result<(), CallFailed> {
         let boot = self.this.boot_of(stray.node);
         let stamped = Stamped { term: self.term, task: 0, epoch: stray.epoch, boot, order };
         let order = AgentCommand { vm: stray.vm, stamped, details };
-        send(&self.this, stray.node, order, SHORT).await.map(drop).map_err(|status| status.message)
+        send(&self.this, stray.node, order, SHORT).await.map(drop).map_err(CallFailed)
     }
 }
 
 impl steps::Leader for Leadership {
     type Agents = Commands;
+    type ProposeError = ProposeError;
+    type StrayError = CallFailed;
 
     fn term(&self) -> u64 {
         self.term
@@ -260,14 +268,14 @@ impl steps::Leader for Leadership {
         self.this.raft.confirm().await.is_some()
     }
 
-    async fn propose(&self, change: Change) -> Result<(), String> {
-        self.this.propose(change).await.map(drop).map_err(|error| format!("{error:?}"))
+    async fn propose(&self, change: Change) -> Result<(), ProposeError> {
+        self.this.propose(change).await.map(drop)
     }
 
     async fn all(
         &self,
-        proposals: Vec<impl Future<Output = Result<(), String>>>,
-    ) -> Result<(), String> {
+        proposals: Vec<impl Future<Output = Result<(), ProposeError>>>,
+    ) -> Result<(), ProposeError> {
         all(proposals.into_iter()).await.into_iter().collect()
     }
 
@@ -275,11 +283,11 @@ impl steps::Leader for Leadership {
         Commands::new(self, task)
     }
 
-    async fn release_stray(&self, stray: Stray) -> Result<(), String> {
+    async fn release_stray(&self, stray: Stray) -> Result<(), CallFailed> {
         self.order(stray, What::Release, Details::Plain).await
     }
 
-    async fn remove_stray_state(&self, stray: Stray) -> Result<(), String> {
+    async fn remove_stray_state(&self, stray: Stray) -> Result<(), CallFailed> {
         self.order(stray, What::RemoveState, Details::RemoveState { purge: false }).await
     }
 

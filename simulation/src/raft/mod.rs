@@ -160,10 +160,11 @@ enum Role {
 }
 
 /// Why a proposal has no outcome.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ProposeError {
-    /// This controller is not the leader, so nothing was done.
+    #[error("this controller is not the leader, so nothing was done")]
     NotLeader,
+    #[error("the outcome is unknown")]
     Unknown,
 }
 

@@ -187,8 +187,8 @@ struct Points<'a> {
 impl steps::Points<Lead> for Points<'_> {
     type Subject = PointVm;
 
-    fn subjects(&self) -> std::result::Result<Vec<PointVm>, String> {
-        let role = self.lead.own().map_err(|status| status.message)?.role;
+    fn subjects(&self) -> Result<Vec<PointVm>> {
+        let role = self.lead.own().map_err(|status| aborted(&status.message))?.role;
         let read = |vm: Vm| {
             let runs = match &role {
                 Role::Switching { ran } => ran.contains(&vm.id),
@@ -204,7 +204,7 @@ impl steps::Points<Lead> for Points<'_> {
             let is_switching = self.lead.part.last_switch.copying().is_some();
             self.lead.sleep(if is_switching { SWITCHING_INTERVAL } else { POINT_INTERVAL }).await;
         }
-        self.subjects().map_err(refused)
+        self.subjects().map_err(|status| refused(status.message))
     }
 
     async fn send(&mut self, subjects: &[PointVm], ending: Option<&Switch<()>>) -> Result<bool> {

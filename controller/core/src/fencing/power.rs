@@ -41,6 +41,20 @@ pub(crate) const OF_ANOTHER_HOST: &str = "it reported the host as off while the 
 const NEEDED_FOR_QUORUM: &str = "not used, because powering off the controller on that host would \
     break quorum: check the unreachable controllers with `bell cluster status`";
 
+/// Why a fence device has not told or changed the state of its host. The texts come from `bellwether-power`, which does
+/// I/O, so that this crate cannot name its errors.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum FenceDeviceError {
+    /// The file with the device's settings is unreadable or wrong.
+    #[error("{0}")]
+    Settings(String),
+    /// The fence agent could not be run, has failed, or has not answered in time.
+    #[error("{0}")]
+    Agent(String),
+    #[error("the leader runs on that host, and no other controller has taken over")]
+    HostRunsLeader,
+}
+
 /// The leader's view of one node's fence device. It is not replicated.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FenceDeviceStatus {
@@ -49,7 +63,7 @@ pub struct FenceDeviceStatus {
     /// The host is being powered off.
     pub is_switching: bool,
     /// The time and the result of the device's latest status query: whether the host has power, or the error.
-    pub last_query: Option<(u64, Result<bool, String>)>,
+    pub last_query: Option<(u64, Result<bool, FenceDeviceError>)>,
     /// When the device first reported *off* for a host that was online. Cleared when it reports *on* for an online
     /// host.
     denied_at: Option<u64>,
@@ -72,27 +86,38 @@ impl FenceDeviceStatus {
     }
 
     /// Records the device's status. Returns true if the device has just begun to report *off* for an online host.
-    pub fn record_report(&mut self, now: u64, word: Result<bool, String>, is_online: bool) -> bool {
+    pub fn record_report(
+        &mut self,
+        now: u64,
+        word: Result<bool, FenceDeviceError>,
+        is_online: bool,
+    ) -> bool {
         let had_denied = self.denied_at.is_some();
         match word {
             Ok(true) if is_online => self.denied_at = None,
             Ok(false) if is_online => self.denied_at = self.denied_at.or(Some(now)),
             _ => {}
         }
-        (self.last_query, self.is_from_test) = (Some((now, word)), false);
+        self.last_query = Some((now, word));
+        self.is_from_test = false;
         self.denied_at.is_some() && !had_denied
     }
 
     /// Like [`Self::record_report`], for the result of a test of the device. Unlike a failed fencing attempt, a failed
     /// test causes no retry delay.
-    pub fn record_test(&mut self, now: u64, word: Result<bool, String>, is_online: bool) -> bool {
+    pub fn record_test(
+        &mut self,
+        now: u64,
+        word: Result<bool, FenceDeviceError>,
+        is_online: bool,
+    ) -> bool {
         let begins_to_deny = self.record_report(now, word, is_online);
         self.is_from_test = true;
         begins_to_deny
     }
 
     /// The device's last error, unless a new attempt is in progress.
-    pub(crate) fn failure(&self) -> Option<&str> {
+    pub(crate) fn failure(&self) -> Option<&FenceDeviceError> {
         match &self.last_query {
             Some((_, Err(reason))) if !self.is_switching => Some(reason),
             _ => None,
@@ -123,12 +148,14 @@ pub fn is_of_another_host(observed: &Observed, node: NodeId) -> bool {
 }
 
 /// Why a node's fence device cannot give a proof now. `None` if it may give one soon, or if the node has no device.
-pub(crate) fn failure<'a>(state: &State, observed: &'a Observed, node: NodeId) -> Option<&'a str> {
-    match is_of_another_host(observed, node) {
-        true => Some(OF_ANOTHER_HOST),
-        false if voters::need(state, observed, node) => Some(NEEDED_FOR_QUORUM),
-        false => observed.fence_devices.get(&node)?.failure(),
+pub(crate) fn failure(state: &State, observed: &Observed, node: NodeId) -> Option<String> {
+    if is_of_another_host(observed, node) {
+        return Some(OF_ANOTHER_HOST.into());
     }
+    if voters::need(state, observed, node) {
+        return Some(NEEDED_FOR_QUORUM.into());
+    }
+    Some(observed.fence_devices.get(&node)?.failure()?.to_string())
 }
 
 /// Records whether the VMMs of unreachable hosts still write their claims, as observed during takeovers. It is not

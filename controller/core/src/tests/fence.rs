@@ -6,7 +6,8 @@ use super::model::Model;
 use crate::command::Change;
 use crate::fencing::gate::{self, Turn};
 use crate::fencing::power::{
-    FenceDeviceStatus, SwitchAnswer, SwitchStep, is_awaited, switch_step, to_switch_off,
+    FenceDeviceError, FenceDeviceStatus, SwitchAnswer, SwitchStep, is_awaited, switch_step,
+    to_switch_off,
 };
 use crate::fencing::storage_access::{AccessReport, Beat};
 use crate::fencing::watchdog::{LeaderTiming, NodeWatchdog, Promise, yields};
@@ -313,7 +314,7 @@ fn a_failed_test_of_a_fence_device_does_not_postpone_fencing() {
     with_switches(&mut model);
     model.power_off(node);
     model.settle(80);
-    let (now, failed) = (model.now, || Err("connection reset".to_owned()));
+    let (now, failed) = (model.now, || Err(FenceDeviceError::Agent("connection reset".into())));
     model.observed.fence_devices.get_mut(&node).unwrap().record_test(now, failed(), false);
     assert_eq!(wanted(&model), [node]);
     model.observed.fence_devices.get_mut(&node).unwrap().record_report(now, failed(), false);
@@ -324,14 +325,14 @@ fn a_failed_test_of_a_fence_device_does_not_postpone_fencing() {
 fn a_failing_fence_device_is_reported_and_retried_after_a_pause() {
     let (mut model, vm, node) = running(Arbiter::Lease, &Err(NO_WATCHDOG.into()));
     with_switches(&mut model);
-    let failed = (model.now, Err("no route to host".to_owned()));
+    let failed = (model.now, Err(FenceDeviceError::Agent("no route to host".into())));
     model.observed.fence_devices.get_mut(&node).unwrap().last_query = Some(failed);
     let proofs = yields(&model.observed, &model.state.nodes[&node], &Timing::default());
     let power = proofs.iter().find(|it| it.proof == "power").unwrap();
     assert!(power.after_ms.is_none() && power.text.contains("no route to host"), "{power:?}");
     model.power_off(node);
     model.settle(80);
-    let asked = (model.now, Err("no route to host".to_owned()));
+    let asked = (model.now, Err(FenceDeviceError::Agent("no route to host".into())));
     model.observed.fence_devices.get_mut(&node).unwrap().last_query = Some(asked);
     model.settle(8);
     assert_eq!(wanted(&model), []);

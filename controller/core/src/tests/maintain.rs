@@ -212,7 +212,7 @@ fn the_capacity_check_reports_a_vm_that_cannot_leave_its_host() {
     assert_eq!(check(&model), Ok(()));
     let patch = VmPatch { possible_owners: Some([FIRST].into()), ..VmPatch::default() };
     model.apply(Change::SetVm { vm, patch });
-    assert!(check(&model).unwrap_err().starts_with("VM web keeps running on n1"));
+    assert!(check(&model).unwrap_err().to_string().starts_with("VM web keeps running on n1"));
 }
 
 #[test]

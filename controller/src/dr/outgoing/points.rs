@@ -59,9 +59,9 @@ pub async fn run(stream: &Stream, base: Vec<v1::FileBase>) -> Result<DrChange, E
 impl steps::Points<Leading> for Points<'_> {
     type Subject = Subject;
 
-    fn subjects(&self) -> Result<Vec<Subject>, String> {
+    fn subjects(&self) -> Result<Vec<Subject>, Error> {
         let found = subjects(&self.stream.controller.state(), self.stream.replication.vms.keys());
-        found.map_err(|obstacle| obstacle.to_string())
+        found.map_err(|obstacle| Error::aborted(obstacle.to_string()))
     }
 
     async fn await_turn(&mut self) -> Result<Vec<Subject>, Error> {

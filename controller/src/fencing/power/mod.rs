@@ -20,7 +20,9 @@ use std::time::Duration;
 use bellwether_core::Observed;
 use bellwether_core::command::Change;
 use bellwether_core::fencing::gate;
-use bellwether_core::fencing::power::{FenceDeviceStatus, is_awaited, to_switch_off};
+use bellwether_core::fencing::power::{
+    FenceDeviceError, FenceDeviceStatus, is_awaited, to_switch_off,
+};
 use bellwether_core::members::voters::{Voters, controller_on};
 use bellwether_core::state::Node;
 use bellwether_power::config::ConfigError;
@@ -145,7 +147,7 @@ fn record_answer(
     controller: &Controller,
     device: Device,
     node: NodeId,
-    word: Result<bool, String>,
+    word: Result<bool, FenceDeviceError>,
 ) {
     record(controller, device, node, |switch, now, is_online| {
         switch.record_report(now, word, is_online)
@@ -197,7 +199,7 @@ fn register(
     controller: &Controller,
     device: Device,
     node: NodeId,
-    found: Result<SwitchConfig, String>,
+    found: Result<SwitchConfig, FenceDeviceError>,
 ) {
     let agent = found.as_ref().map_or_else(|_| device.directory().to_owned(), name_of);
     {
@@ -225,7 +227,7 @@ pub async fn ask(
     device: Device,
     node: NodeId,
     name: &str,
-) -> Option<Result<bool, String>> {
+) -> Option<Result<bool, FenceDeviceError>> {
     let before = device.known(&mut controller.observed()).get(&node).cloned();
     let path = settings(controller, device, name);
     let word = blocking(move || Some(find(&path)?.and_then(is_on))).await?;
@@ -238,16 +240,16 @@ pub async fn ask(
     Some(word)
 }
 
-fn is_on(config: SwitchConfig) -> Result<bool, String> {
+fn is_on(config: SwitchConfig) -> Result<bool, FenceDeviceError> {
     with_switch(config, Switch::status).map(|state| state == PowerState::On)
 }
 
 fn with_switch<T>(
     config: SwitchConfig,
     act: impl FnOnce(&Switch) -> Result<T, PowerError>,
-) -> Result<T, String> {
+) -> Result<T, FenceDeviceError> {
     let done = Switch::new(config).and_then(|(switch, _)| act(&switch));
-    done.map_err(|error| error.to_string())
+    done.map_err(|error| FenceDeviceError::Agent(error.to_string()))
 }
 
 /// Powers a host off, and proposes the proof. If this controller has lost the leadership by then, the next leader
@@ -264,8 +266,7 @@ async fn switch_off(controller: Arc<Controller>, node: NodeId, boot_id: BootId) 
             "the host to power off runs this leader; handing over the leadership"
         );
         hand_over(&controller.raft).await;
-        let reason = "the leader runs on that host, and no other controller has taken over";
-        record_answer(&controller, Device::Power, node, Err(reason.into()));
+        record_answer(&controller, Device::Power, node, Err(FenceDeviceError::HostRunsLeader));
         return note(&controller, Device::Power, node, |switch| switch.is_switching = false);
     }
     tracing::warn!(node = name, "powering off the host: a VM is waiting for the fence proof");
@@ -283,7 +284,7 @@ async fn switch_off(controller: Arc<Controller>, node: NodeId, boot_id: BootId) 
             record_answer(&controller, Device::Power, node, Ok(false));
         }
         Err(reason) => {
-            tracing::error!(node = name, reason, "cannot power off the host");
+            tracing::error!(node = name, reason = reason.to_string(), "cannot power off the host");
             record_answer(&controller, Device::Power, node, Err(reason));
         }
     }
@@ -313,7 +314,7 @@ async fn turn_gate(controller: Arc<Controller>, node: NodeId, turn: gate::Turn) 
                 tracing::error!(
                     node = name,
                     ?turn,
-                    reason,
+                    reason = reason.to_string(),
                     "cannot change the node's access to the shared storage"
                 )
             }
@@ -351,15 +352,15 @@ fn settings_in(directory: &Path, node: &str) -> PathBuf {
 
 /// Loads the settings from a file; `None` if the file does not exist. It is an error if the file's existence cannot be
 /// checked.
-fn find(path: &Path) -> Option<Result<SwitchConfig, String>> {
+fn find(path: &Path) -> Option<Result<SwitchConfig, FenceDeviceError>> {
     match path.try_exists() {
         Ok(false) => None,
         Ok(true) | Err(_) => Some(load(path)),
     }
 }
 
-fn load(path: &Path) -> Result<SwitchConfig, String> {
-    SwitchConfig::load(path).map_err(|error| explain(path, &error))
+fn load(path: &Path) -> Result<SwitchConfig, FenceDeviceError> {
+    SwitchConfig::load(path).map_err(|error| FenceDeviceError::Settings(explain(path, &error)))
 }
 
 /// Describes an error in the settings. Root may have created them where the controller's user cannot read them.
@@ -408,7 +409,7 @@ mod tests {
         // A file in place of the directory makes the lookup fail even for root.
         let closed = dir.path().join("power");
         std::fs::write(&closed, "").unwrap();
-        let refused = find(&settings_in(&closed, "n2")).unwrap().unwrap_err();
+        let refused = find(&settings_in(&closed, "n2")).unwrap().unwrap_err().to_string();
         assert!(refused.contains("power/n2.toml"), "{refused}");
     }
 

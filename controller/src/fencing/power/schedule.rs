@@ -75,6 +75,8 @@ fn due_at(observed: &Observed, device: Device, node: NodeId, switch: &FenceDevic
 
 #[cfg(test)]
 mod tests {
+    use bellwether_core::fencing::power::FenceDeviceError;
+
     use super::*;
 
     fn untested(nodes: u64) -> Observed {
@@ -91,7 +93,7 @@ mod tests {
         device: Device,
         node: NodeId,
         now: u64,
-        word: Result<bool, String>,
+        word: Result<bool, FenceDeviceError>,
     ) {
         device.known(observed).get_mut(&node).unwrap().record_test(now, word, true);
     }
@@ -116,7 +118,13 @@ mod tests {
         for now in (0..9).map(|round| round * RETRY_MS) {
             let next = schedule.start_next(&observed, &[], now).unwrap();
             let (device, node) = next;
-            answer(&mut observed, device, node, now, Err("timed out".into()));
+            answer(
+                &mut observed,
+                device,
+                node,
+                now,
+                Err(FenceDeviceError::Agent("timed out".into())),
+            );
             tested.push(next);
         }
         let all = |device| (1..=3).map(move |n| (device, NodeId(n)));

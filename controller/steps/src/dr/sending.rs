@@ -25,8 +25,8 @@ pub trait Points<S: Site> {
     /// A VM as it was when a point was requested.
     type Subject: AsRef<Vm>;
 
-    /// Returns the VMs to include in a point, or the reason why no point can be taken now.
-    fn subjects(&self) -> Result<Vec<Self::Subject>, String>;
+    /// Returns the VMs to include in a point. Fails as aborted if no point can be taken now.
+    fn subjects(&self) -> Result<Vec<Self::Subject>, S::Error>;
     /// Waits until a point is due and possible.
     async fn await_turn(&mut self) -> Result<Vec<Self::Subject>, S::Error>;
     /// Sends one point, and waits until the replica has committed it. If `ending` is given, it is the final point of a
@@ -153,7 +153,7 @@ pub async fn send_points<S: Site, P: Points<S>>(
     }
     switch.all_stopped().await;
     site.failpoint("dr.switchover.sealed").await;
-    let subjects = points.subjects().map_err(|why| Aborted.of::<S>(why))?;
+    let subjects = points.subjects()?;
     let have_stopped = subjects.iter().all(|subject| switch.has_stopped(subject.as_ref()));
     if !have_stopped || !points.send(&subjects, Some(&switch)).await? {
         return Err(Aborted.of::<S>("a VM was started or changed during the switchover"));

@@ -4,6 +4,7 @@ use bellwether_types::{Arbiter, VmId};
 
 use crate::command::Rejection;
 use crate::dr::{ADDRESS_VALUE, Replication, Role, cannot_run};
+use crate::invariants::BrokenInvariant;
 use crate::state::{Desired, Place, State, Vm};
 use crate::tasks::actor::Actor;
 use crate::tasks::task::{TaskKind, TaskRequest};
@@ -98,11 +99,13 @@ impl State {
         Err(Rejection::conflict(format!("cannot change VM {}: {why}", self.vm_name(vm))))
     }
 
-    pub(crate) fn check_dr(&self) -> Result<(), String> {
-        self.dr.replications.iter().try_for_each(|(id, it)| match self.broken_rule(id, it) {
-            Some(rule) => Err(format!("replication {} {rule}", it.name)),
-            None => Ok(()),
-        })
+    pub(crate) fn check_dr(&self) -> Result<(), BrokenInvariant> {
+        for (id, replication) in self.dr.replications.iter() {
+            if let Some(rule) = self.broken_rule(id, replication) {
+                return Err(BrokenInvariant::Replication { name: replication.name.clone(), rule });
+            }
+        }
+        Ok(())
     }
 
     fn broken_rule(&self, id: &str, it: &Replication) -> Option<&'static str> {

@@ -21,7 +21,9 @@ use crate::command::Rejection;
 use crate::state::State;
 
 pub use self::next::{Action, Controllers, next_action};
-pub use self::plan::{HostPlan, QuorumRisk, check_capacity, check_quorum, order, plan_hosts};
+pub use self::plan::{
+    DrainObstacle, HostPlan, QuorumRisk, check_capacity, check_quorum, order, plan_hosts,
+};
 
 /// How long a step may wait, unless the request says otherwise.
 pub const STEP_TIMEOUT_MS: u64 = 1_800_000;

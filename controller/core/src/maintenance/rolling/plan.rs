@@ -23,8 +23,22 @@ pub struct HostPlan {
     pub migration_ms: u64,
     /// The longest downtime of a guest in one migration.
     pub downtime_ms: u64,
-    /// Why the drain would not finish.
-    pub obstacle: Option<String>,
+    pub obstacle: Option<DrainObstacle>,
+}
+
+/// Why the drain of a host would not finish.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum DrainObstacle {
+    /// The cluster would refuse the drain, with this text.
+    #[error("{0}")]
+    Refused(String),
+    /// A VM and this many others would stay on the host. `reason` is what the VM's record would say.
+    #[error("VM {vm}{} {reason}", and_more(*others))]
+    Stuck { vm: String, others: usize, reason: String },
+}
+
+fn and_more(count: usize) -> String {
+    if count == 0 { String::new() } else { format!(" (and {count} more)") }
 }
 
 /// Orders the hosts for maintenance. Drained hosts come first, because they have no VMs to migrate. Among those, a host
@@ -92,7 +106,7 @@ pub fn check_capacity(
     timing: &Timing,
     node: NodeId,
     now: u64,
-) -> Result<(), String> {
+) -> Result<(), DrainObstacle> {
     plan_host(state, timing, node, now).obstacle.map_or(Ok(()), Err)
 }
 
@@ -130,14 +144,13 @@ fn plan_host(state: &State, timing: &Timing, node: NodeId, now: u64) -> HostPlan
     }
 }
 
-fn obstacle(state: &State, node: NodeId, drain: &Forecast) -> Option<String> {
+fn obstacle(state: &State, node: NodeId, drain: &Forecast) -> Option<DrainObstacle> {
     let here: BTreeSet<&str> = state.vms_of(node).map(|vm| vm.spec.name.as_str()).collect();
     // VMs count as stuck only if the forecast ran to its end. Otherwise the drain may just need more time.
     let mut stuck = drain.stuck.iter().filter(|it| drain.finished && here.contains(it.vm.as_str()));
-    let Some(first) = stuck.next() else { return drain.refused.clone() };
-    let others = match stuck.count() {
-        0 => String::new(),
-        count => format!(" (and {count} more)"),
+    let Some(first) = stuck.next() else {
+        return drain.refused.clone().map(DrainObstacle::Refused);
     };
-    Some(format!("VM {}{others} {}", first.vm, first.reason))
+    let (vm, reason) = (first.vm.clone(), first.reason.clone());
+    Some(DrainObstacle::Stuck { vm, others: stuck.count(), reason })
 }

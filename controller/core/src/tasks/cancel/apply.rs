@@ -51,7 +51,8 @@ impl State {
         if task.kind == TaskKind::MoveDisk {
             return self.cancel_disk_move(at, id, by);
         }
-        let next = match undo(task, vm, cancelled_by(by)).map_err(|why| refused(id, &why))? {
+        let undone = undo(task, vm, cancelled_by(by));
+        let next = match undone.map_err(|why| refused(id, &why.to_string()))? {
             Undo::End => Next::Failed(cancelled_by(by)),
             Undo::Nothing => return already(task, FAILING),
             Undo::Through(step) => Next::Step(step),

@@ -37,9 +37,53 @@ pub(crate) enum Undo {
     Through(Step),
 }
 
+/// Why a task is not cancelled, and what to do instead. A field `vm` holds the VM's name.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CannotCancel {
+    #[error(
+        "VM {vm} may already be paused for its switch to another node; let the migration finish, and then migrate \
+         the VM back"
+    )]
+    Migrating { vm: String },
+    #[error(
+        "the guest of VM {vm} may already be stopped; let the save finish, and then run `bell vm restore {vm}`"
+    )]
+    Saving { vm: String },
+    #[error(
+        "the old runner of VM {vm} must be proven gone; to keep the VM from being restarted, run `bell vm stop {vm}`"
+    )]
+    FailingOver { vm: String },
+    #[error("VM {vm} is waiting for a node; to withdraw the request, run `bell vm stop {vm}`")]
+    WaitingForNode { vm: String },
+    #[error(
+        "VM {vm} may already be running; let the task finish, and then run `bell vm stop {vm}`"
+    )]
+    Starting { vm: String },
+    #[error("VM {vm} may already be off; let the task finish, and then run `bell vm start {vm}`")]
+    Stopping { vm: String },
+    #[error(
+        "the guest of VM {vm} may already be shutting down; once it is off, run `bell vm start {vm}`"
+    )]
+    ShuttingDown { vm: String },
+    #[error(
+        "the guest of VM {vm} may already see the change; let the task finish, and then undo it with `bell vm set \
+         {vm}`"
+    )]
+    Plugging { vm: String },
+    #[error("the cluster would begin it again; run `bell vm unprotect {vm}`")]
+    Protecting { vm: String },
+    #[error(
+        "the {} may already have removed files, and cannot be undone; to get the data back, restore a backup",
+        kind.noun()
+    )]
+    Removing { kind: TaskKind },
+    #[error("that is not safe in the step `{step}`; let the task finish")]
+    UnsafeStep { step: &'static str },
+}
+
 /// Decides how to cancel a running task, or returns why that is refused and what to do instead. `error` is the error
 /// with which the task will end. Each kind of task has its rule here.
-pub(crate) fn undo(task: &Task, vm: &Vm, error: String) -> Result<Undo, String> {
+pub(crate) fn undo(task: &Task, vm: &Vm, error: String) -> Result<Undo, CannotCancel> {
     match (task.kind, &task.step, &vm.place) {
         (TaskKind::Migrate, Step::Choose, Place::Runner(_)) => Ok(Undo::End),
         (TaskKind::Migrate, Step::Prepare(to) | Step::PreCopy(Some(to)), Place::Runner(_)) => {
@@ -67,47 +111,24 @@ pub(crate) fn can_interrupt(task: &Task, vm: &Vm) -> bool {
     undo(task, vm, String::new()).is_ok_and(|it| !matches!(it, Undo::Nothing))
 }
 
-/// Why a task is not cancelled, and what to do instead.
-fn why_not(task: &Task, vm: &Vm) -> String {
-    let name = &vm.spec.name;
-    let stop = format!("`bell vm stop {name}`");
+fn why_not(task: &Task, vm: &Vm) -> CannotCancel {
     let ends_with_stop = task.kind == TaskKind::Migrate && vm.desired == Desired::Stopped;
     let kind = if ends_with_stop { TaskKind::Stop } else { task.kind };
+    let vm = vm.spec.name.clone();
     match kind {
-        TaskKind::Migrate => format!(
-            "VM {name} may already be paused for its switch to another node; let the migration finish, and then \
-             migrate the VM back"
-        ),
-        kind if kind.is_save() => format!(
-            "the guest of VM {name} may already be stopped; let the save finish, and then run `bell vm restore {name}`"
-        ),
-        TaskKind::Failover => format!(
-            "the old runner of VM {name} must be proven gone; to keep the VM from being restarted, run {stop}"
-        ),
+        TaskKind::Migrate => CannotCancel::Migrating { vm },
+        kind if kind.is_save() => CannotCancel::Saving { vm },
+        TaskKind::Failover => CannotCancel::FailingOver { vm },
         TaskKind::Start | TaskKind::Restore if task.is_waiting() => {
-            format!("VM {name} is waiting for a node; to withdraw the request, run {stop}")
+            CannotCancel::WaitingForNode { vm }
         }
-        TaskKind::Start | TaskKind::Restore => {
-            format!("VM {name} may already be running; let the task finish, and then run {stop}")
-        }
-        TaskKind::Stop | TaskKind::Settle => format!(
-            "VM {name} may already be off; let the task finish, and then run `bell vm start {name}`"
-        ),
-        TaskKind::Shutdown => format!(
-            "the guest of VM {name} may already be shutting down; once it is off, run `bell vm start {name}`"
-        ),
-        TaskKind::Plug => format!(
-            "the guest of VM {name} may already see the change; let the task finish, and then undo it with `bell vm \
-             set {name}`"
-        ),
-        TaskKind::Protect => {
-            format!("the cluster would begin it again; run `bell vm unprotect {name}`")
-        }
-        kind if kind.only_removes() => format!(
-            "the {} may already have removed files, and cannot be undone; to get the data back, restore a backup",
-            kind.noun()
-        ),
-        _ => format!("that is not safe in the step `{}`; let the task finish", task.step.name()),
+        TaskKind::Start | TaskKind::Restore => CannotCancel::Starting { vm },
+        TaskKind::Stop | TaskKind::Settle => CannotCancel::Stopping { vm },
+        TaskKind::Shutdown => CannotCancel::ShuttingDown { vm },
+        TaskKind::Plug => CannotCancel::Plugging { vm },
+        TaskKind::Protect => CannotCancel::Protecting { vm },
+        kind if kind.only_removes() => CannotCancel::Removing { kind },
+        _ => CannotCancel::UnsafeStep { step: task.step.name() },
     }
 }
 
