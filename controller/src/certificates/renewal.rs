@@ -98,14 +98,14 @@ impl Schedule {
             *self = Self { stage: stage(state), controllers, ..Self::default() };
         }
         let (rotation, now) = (state.authorities.rotation.as_ref(), Instant::now());
-        let controllers = state.controllers.keys().map(|id| (MemberRole::Controller, *id));
-        let members = controllers.chain(state.nodes.keys().map(|id| (MemberRole::Agent, id.0)));
+        let controllers = state.controllers.keys().map(|id| MemberId::controller(*id));
+        let members = controllers.chain(state.nodes.keys().map(|id| MemberId::agent(id.0)));
         let members = BTreeSet::from_iter(members);
         self.next.retain(|member, _| members.contains(member));
         let is_due = |member: &MemberId| {
             // Check a member again soon if the state does not show that it has confirmed the rotation's phase. The
             // commit of that confirmation may have failed.
-            let is_missing = rotation.is_some_and(|it| !it.has_confirmed(member.0, member.1));
+            let is_missing = rotation.is_some_and(|it| !it.has_confirmed(member.role, member.id));
             let is_far = |at: Instant| is_missing && at > now + RETRY_INTERVAL;
             self.next.get(member).is_none_or(|at| *at <= now || is_far(*at))
         };
@@ -133,11 +133,11 @@ impl Schedule {
                 Err(error) if code == Some(ErrorKind::Refused) => {
                     let error = format!("{error:#}");
                     if self.problems.insert(member, error.clone()).as_ref() != Some(&error) {
-                        tracing::warn!(role = %member.0, node_id = member.1, error, "cannot replace a certificate");
+                        tracing::warn!(role = %member.role, node_id = member.id, error, "cannot replace a certificate");
                     }
                 }
                 Err(error) => {
-                    tracing::debug!(role = %member.0, node_id = member.1, %error, "cannot check a certificate");
+                    tracing::debug!(role = %member.role, node_id = member.id, %error, "cannot check a certificate");
                 }
             }
         }
@@ -170,7 +170,7 @@ async fn check(
         None => controller.identity.in_use(),
     };
     require_own(member, controller.member.cluster_id, &in_use.certificate)?;
-    let Some(request) = replacement(controller, member.0, in_use)? else { return Ok(()) };
+    let Some(request) = replacement(controller, member.role, in_use)? else { return Ok(()) };
     // Confirm the leadership first, because a deposed leader could undo a later phase of the rotation. This leader may
     // still be deposed after the check, so the member accepts the request only if its identity is still the one that
     // was read above.
@@ -182,16 +182,16 @@ async fn check(
         None => controller.identity.install(request).await?,
     }
     if is_new {
-        tracing::info!(role = %member.0, node_id = member.1, "renewed a certificate");
+        tracing::info!(role = %member.role, node_id = member.id, "renewed a certificate");
     }
     Ok(())
 }
 
 /// Checks that a certificate is the member's own. Otherwise an agent could have any certificate of the old CA reissued
 /// by the new one.
-fn require_own((role, id): MemberId, cluster: ClusterId, certificate: &str) -> Result<(), Error> {
+fn require_own(member: MemberId, cluster: ClusterId, certificate: &str) -> Result<(), Error> {
     match identity_of(certificate, cluster) {
-        Ok(named) if named.role == Role::from(role) && named.id == id => Ok(()),
+        Ok(named) if named.role == Role::from(member.role) && named.id == member.id => Ok(()),
         _ => Err(Error::refused("it has shown a certificate that is not its own")),
     }
 }
@@ -199,8 +199,9 @@ fn require_own((role, id): MemberId, cluster: ClusterId, certificate: &str) -> R
 /// A client for a member; `None` if the member is this controller.
 fn client(
     controller: &Controller,
-    (role, id): MemberId,
+    member: MemberId,
 ) -> anyhow::Result<Option<MemberIdentityClient<Channel>>> {
+    let MemberId { role, id } = member;
     let (state, links) = (controller.state(), &controller.links);
     let channel = match role {
         MemberRole::Controller if id == controller.member.id.0 => return Ok(None),
@@ -266,7 +267,7 @@ mod tests {
         let is_accepted = |role, id| {
             let identity = Identity { cluster, role, id, name: "n2".into() };
             let shown = ca.issue(&identity, &request, five_years()).unwrap();
-            require_own((MemberRole::Agent, 2), cluster, shown.pem()).is_ok()
+            require_own(MemberId::agent(2), cluster, shown.pem()).is_ok()
         };
         assert!(is_accepted(Role::Agent, 2));
         assert!(!is_accepted(Role::Agent, 3));

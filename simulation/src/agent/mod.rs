@@ -19,8 +19,9 @@ use bellwether_agent_core::{
     Observation, Pulse, Refusal, Stamp, Terms, is_recent,
 };
 use bellwether_core::fencing::watchdog::Promise;
+use bellwether_core::members::rotation::MemberId;
 use bellwether_lease::{Grant, LeaseView, grant};
-use bellwether_types::{BootId, Epoch, MemberRole, NodeId, VmId};
+use bellwether_types::{BootId, Epoch, NodeId, VmId};
 
 use crate::kernel::{HostId, MS, Nanos, ProcId};
 use crate::net::{Address, Responder};
@@ -152,7 +153,7 @@ fn listen(agent: &This) {
             let serving = async move { responder.answer(agent.serve_recovery(call).await) };
             kernel.spawn(this.process, serving);
         } else if let Request::Identity(call) = request {
-            let member = (MemberRole::Agent, this.node.0);
+            let member = MemberId::agent(this.node.0);
             crate::rotation::member::serve(&this.world, member, this.process, call, responder);
         }
     };

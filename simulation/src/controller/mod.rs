@@ -14,10 +14,11 @@ use std::rc::Rc;
 
 use bellwether_core::command::Change;
 use bellwether_core::members::contact::{Contact, Next};
+use bellwether_core::members::rotation::MemberId;
 use bellwether_core::observe::NodeReport;
 use bellwether_core::tasks::task::TaskRequest;
 use bellwether_core::{Command, Observed, Outcome, Place, State};
-use bellwether_types::{BootId, MemberRole, NodeId, VmId};
+use bellwether_types::{BootId, NodeId, VmId};
 
 use crate::kernel::{HostId, MS, Nanos, ProcId, SECOND};
 use crate::net::{Address, Responder};
@@ -146,7 +147,7 @@ fn listen(controller: &This, inbox: &Queue<Message>) {
             this.world.kernel.spawn(this.process, serving);
         }
         Request::Identity(call) => {
-            let member = (MemberRole::Controller, this.id);
+            let member = MemberId::controller(this.id);
             rotation::member::serve(&this.world, member, this.process, call, responder);
         }
         _ => {}

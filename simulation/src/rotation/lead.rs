@@ -25,7 +25,7 @@ const CALL_MAX: Nanos = 5 * SECOND;
 
 /// Builds the change for `bell cluster rotate-ca`. The new CA inherits this controller's key for state files.
 pub fn begin(world: &World, controller: u64, old: &str) -> Result<Change, Status> {
-    let own = world.identity_of((MemberRole::Controller, controller))?;
+    let own = world.identity_of(MemberId::controller(controller))?;
     let old = own.authority(old).filter(|ca| ca.pin == own.issuer).cloned();
     let old = old.ok_or_else(|| Status::new(Code::FailedPrecondition, "that is another CA"))?;
     let number = world.with_identities(|it| {
@@ -75,9 +75,10 @@ impl Rounds {
     fn due(&self, checked: &BTreeSet<MemberId>) -> Vec<MemberId> {
         let state = self.leader.state();
         let rotation = state.authorities.rotation.as_ref();
-        let controllers = state.controllers.keys().map(|id| (MemberRole::Controller, *id));
-        let members = controllers.chain(state.nodes.keys().map(|id| (MemberRole::Agent, id.0)));
-        let is_missing = |(role, id)| rotation.is_some_and(|it| !it.has_confirmed(role, id));
+        let controllers = state.controllers.keys().map(|id| MemberId::controller(*id));
+        let members = controllers.chain(state.nodes.keys().map(|id| MemberId::agent(id.0)));
+        let is_missing =
+            |member: MemberId| rotation.is_some_and(|it| !it.has_confirmed(member.role, member.id));
         members.filter(|member| !checked.contains(member) || is_missing(*member)).collect()
     }
 
@@ -100,7 +101,7 @@ impl Rounds {
     fn wanted(&self, in_use: &Identity) -> Option<Identity> {
         let state = self.leader.state();
         let Some(rotation) = &state.authorities.rotation else {
-            let own = self.world.identity_of((MemberRole::Controller, self.id)).ok()?;
+            let own = self.world.identity_of(MemberId::controller(self.id)).ok()?;
             own.authority(&in_use.issuer)?;
             return Some(Identity { trusted: own.trusted, issuer: in_use.issuer.clone() });
         };
@@ -109,10 +110,10 @@ impl Rounds {
         Some(Identity { trusted: target.trusted.into_iter().cloned().collect(), issuer })
     }
 
-    async fn call(&self, (role, id): MemberId, call: Call) -> Option<Identity> {
-        let to = match role {
-            MemberRole::Controller => Address::Controller(id),
-            MemberRole::Agent => Address::Agent(NodeId(id)),
+    async fn call(&self, member: MemberId, call: Call) -> Option<Identity> {
+        let to = match member.role {
+            MemberRole::Controller => Address::Controller(member.id),
+            MemberRole::Agent => Address::Agent(NodeId(member.id)),
         };
         match self.world.net.call(HostId(self.id), to, Request::Identity(call), CALL_MAX).await {
             Ok(Response::Identity(identity)) => Some(identity),

@@ -47,36 +47,38 @@ pub enum Call {
 }
 
 impl World {
-    fn with_member<T>(&self, id: MemberId, change: impl FnOnce(&mut Member) -> T) -> Option<T> {
-        self.with_identities(|it| it.members.get_mut(&id).map(change)).flatten()
+    fn with_member<T>(&self, member: MemberId, change: impl FnOnce(&mut Member) -> T) -> Option<T> {
+        self.with_identities(|it| it.members.get_mut(&member).map(change)).flatten()
     }
 
-    pub(super) fn identity_of(&self, id: MemberId) -> Result<Identity, Status> {
-        let identity = self.with_member(id, |it| it.identity.clone());
+    pub(super) fn identity_of(&self, member: MemberId) -> Result<Identity, Status> {
+        let identity = self.with_member(member, |it| it.identity.clone());
         identity.ok_or_else(|| Status::new(Code::FailedPrecondition, "it has no identity"))
     }
 }
 
-pub fn serve(world: &Shared, id: MemberId, process: ProcId, call: Call, responder: Responder) {
+pub fn serve(world: &Shared, member: MemberId, process: ProcId, call: Call, responder: Responder) {
     let there = Rc::clone(world);
     world.kernel.spawn(process, async move {
         let done = match call {
             Call::Describe => Ok(()),
-            Call::Install { replaces, new } => install(&there, id, process, &replaces, new).await,
+            Call::Install { replaces, new } => {
+                install(&there, member, process, &replaces, new).await
+            }
         };
-        responder.answer(done.and_then(|()| there.identity_of(id)).map(Response::Identity));
+        responder.answer(done.and_then(|()| there.identity_of(member)).map(Response::Identity));
     });
 }
 
 /// Writes the trusted CAs, and then the certificate.
 async fn install(
     world: &Shared,
-    id: MemberId,
+    member: MemberId,
     process: ProcId,
     replaces: &Identity,
     new: Identity,
 ) -> Result<(), Status> {
-    let refusal = world.with_member(id, |it| match it.writer == Some(process) {
+    let refusal = world.with_member(member, |it| match it.writer == Some(process) {
         true => Some("another request is being written"),
         false if it.identity != *replaces => Some("outdated request refused"),
         false => {
@@ -90,21 +92,21 @@ async fn install(
     }
     world.check_identities();
     if new.issuer != replaces.issuer {
-        sometimes_crash(world, id);
+        sometimes_crash(world, member);
     }
-    world.sleep(HostId(id.1), 5 * MS).await;
-    world.with_member(id, |it| (it.writer, it.identity.issuer) = (None, new.issuer));
+    world.sleep(HostId(member.id), 5 * MS).await;
+    world.with_member(member, |it| (it.writer, it.identity.issuer) = (None, new.issuer));
     world.check_identities();
     Ok(())
 }
 
-fn sometimes_crash(world: &Shared, (role, id): MemberId) {
+fn sometimes_crash(world: &Shared, member: MemberId) {
     if world.healed.get() || world.with_identities(|it| it.rng.permille(40)) != Some(true) {
         return;
     }
-    let fault = match role {
-        MemberRole::Controller => Fault::KillController { id, for_ms: 1_000 },
-        MemberRole::Agent => Fault::KillAgent { node: id, for_ms: 1_000 },
+    let fault = match member.role {
+        MemberRole::Controller => Fault::KillController { id: member.id, for_ms: 1_000 },
+        MemberRole::Agent => Fault::KillAgent { node: member.id, for_ms: 1_000 },
     };
     world.hit(GROUP, "crash between two writes");
     let there = Rc::clone(world);

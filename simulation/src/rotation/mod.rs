@@ -78,8 +78,8 @@ impl Identities {
         let first =
             Authority { pin: FIRST_PIN.into(), pem: ServerSecret { value: STATE_KEY.into() } };
         let identity = Identity { issuer: first.pin.clone(), trusted: vec![first] };
-        let controllers = (1..=cluster.controllers).map(|id| (MemberRole::Controller, id));
-        let members = controllers.chain((1..=cluster.nodes).map(|id| (MemberRole::Agent, id)));
+        let controllers = (1..=cluster.controllers).map(MemberId::controller);
+        let members = controllers.chain((1..=cluster.nodes).map(MemberId::agent));
         Self {
             members: members.map(|id| (id, Member::new(identity.clone()))).collect(),
             created: 0,
@@ -94,9 +94,9 @@ impl Identities {
     /// checked too, because they must be able to rejoin.
     fn check(&self) -> Result<(), String> {
         let all = || self.members.iter().map(|(id, it)| (id, &it.identity));
-        for ((role, id), own) in all() {
+        for (MemberId { role, id }, own) in all() {
             let stranger = all().find(|(_, other)| own.authority(&other.issuer).is_none());
-            if let Some(((its_role, its_id), other)) = stranger {
+            if let Some((MemberId { role: its_role, id: its_id }, other)) = stranger {
                 let issuer = &other.issuer;
                 return Err(format!(
                     "{its_role} {its_id} is shut out: {role} {id} does not trust {issuer}"
@@ -278,7 +278,7 @@ pub(crate) fn why_not_converged(world: &World, state: &State) -> Option<String> 
     }
     let (identities, pin) = (world.identities.borrow(), current_pin(state));
     let mut members = identities.as_ref()?.members.iter();
-    let ((role, id), _) = members.find(|(_, it)| it.identity.issuer != pin)?;
+    let (MemberId { role, id }, _) = members.find(|(_, it)| it.identity.issuer != pin)?;
     Some(format!("{role} {id} has no certificate of {pin}"))
 }
 

@@ -7,13 +7,11 @@ use bellwether_types::{MemberRole, NodeId, Ports, TaskId, capability};
 use super::random::Rng;
 use crate::access::auth::AdminCertificate;
 use crate::command::Change;
-use crate::members::rotation::{Authority, IdentityChange, RotationPhase};
+use crate::members::rotation::{Authority, IdentityChange, MemberId, RotationPhase};
 use crate::{Command, Member, Node, Outcome, State, version};
 
 const OLD: &str = "aaaaaaaaaaaa";
 const NEW: &str = "bbbbbbbbbbbb";
-
-type MemberId = (MemberRole, u64);
 
 fn cluster() -> State {
     let mut state = State { version: version::MAINTENANCE, ..State::default() };
@@ -47,7 +45,7 @@ fn cancel(state: &mut State, task: TaskId) -> Outcome {
 
 fn confirmation(state: &State, done: &[MemberId]) -> Option<IdentityChange> {
     let rotation = state.authorities.rotation.as_ref()?;
-    let of = |role| done.iter().filter(|it| it.0 == role).map(|it| it.1).collect();
+    let of = |role| done.iter().filter(|it| it.role == role).map(|it| it.id).collect();
     let (controllers, agents) = (of(MemberRole::Controller), of(MemberRole::Agent));
     Some(IdentityChange::Confirm {
         task: rotation.task,
@@ -63,7 +61,7 @@ fn confirm(state: &mut State, done: &[MemberId]) {
 }
 
 fn everybody() -> Vec<MemberId> {
-    (1..=3).flat_map(|id| [(MemberRole::Controller, id), (MemberRole::Agent, id)]).collect()
+    (1..=3).flat_map(|id| [MemberId::controller(id), MemberId::agent(id)]).collect()
 }
 
 fn phase(state: &State) -> Option<RotationPhase> {

@@ -145,7 +145,23 @@ pub enum IdentityChange {
     },
 }
 
-pub type MemberId = (MemberRole, u64);
+/// A controller or an agent. Each role has its own IDs.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct MemberId {
+    pub role: MemberRole,
+    pub id: u64,
+}
+
+impl MemberId {
+    pub fn controller(id: u64) -> Self {
+        Self { role: MemberRole::Controller, id }
+    }
+
+    pub fn agent(id: u64) -> Self {
+        Self { role: MemberRole::Agent, id }
+    }
+}
+
 /// The rotation that is under way, and its phase.
 pub type Stage = Option<(TaskId, RotationPhase)>;
 
@@ -163,8 +179,9 @@ pub fn confirmation(
 ) -> Option<IdentityChange> {
     let rotation = state.authorities.rotation.as_ref().filter(|_| stage(state) == asked_in)?;
     let new = |role| -> BTreeSet<u64> {
-        let of_role = done.iter().filter(|it| it.0 == role && !rotation.has_confirmed(role, it.1));
-        of_role.map(|it| it.1).collect()
+        let of_role =
+            done.iter().filter(|it| it.role == role && !rotation.has_confirmed(role, it.id));
+        of_role.map(|it| it.id).collect()
     };
     let (controllers, agents) = (new(MemberRole::Controller), new(MemberRole::Agent));
     let is_needed = if state.rotation_waits_for().is_empty() {
