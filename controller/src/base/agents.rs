@@ -191,7 +191,7 @@ pub fn address(
     let node = controller.state().nodes.get(&node).cloned();
     let node = node.ok_or_else(|| Error::unavailable("the VM's node is not in the cluster"))?;
     let agent = controller.links.agent(&node).map_err(Error::unavailable)?;
-    let order = order(term, TaskId(0), vm, epoch, &node)?;
+    let order = order(term, None, vm, epoch, &node)?;
     Ok((agent, Some(order)))
 }
 
@@ -225,7 +225,7 @@ pub fn why(error: &Error) -> &str {
 /// Builds the header of a command from the current leader, with the node's last known boot id.
 pub fn order(
     term: u64,
-    task: TaskId,
+    task: Option<TaskId>,
     vm: VmId,
     epoch: Epoch,
     node: &Node,
@@ -235,7 +235,8 @@ pub fn order(
         return Err(Error::unavailable(text));
     };
     let boot_id = boot_id.to_string();
-    Ok(v1::Order { term, task: task.0, vm_id: vm.to_string(), epoch: epoch.0, boot_id })
+    let task = task.map_or(0, |task| task.0);
+    Ok(v1::Order { term, task, vm_id: vm.to_string(), epoch: epoch.0, boot_id })
 }
 
 pub fn storage(state: &State) -> String {

@@ -46,8 +46,7 @@ pub fn find(controller: &Controller, name: &str) -> Result<Replication, Error> {
 /// leader took none.
 fn unmeasured_switchover(task: &Task, replication: &Replication) -> v1::RecoveryReport {
     let ended_ms = task.controller.clock.now_ms();
-    let begun_ms =
-        task.controller.state().cluster_tasks.get(&task.id()).map_or(ended_ms, |it| it.created_at);
+    let begun_ms = task.in_state(&task.controller.state()).map_or(ended_ms, |it| it.created_at);
     let rto_ms = ended_ms.saturating_sub(begun_ms);
     let vms = replication.vms.values().map(|vm| v1::RecoveredVm {
         vm: vm.name.clone(),

@@ -73,13 +73,11 @@ impl Task {
     }
 
     fn publish_progress(&self) {
-        let id = self.id();
+        let Some(id) = self.id() else { return };
         let report = self.progress.latest();
         let measures =
             [("disk_bytes".into(), report.bytes), ("disk_total_bytes".into(), report.total_bytes)];
-        if id.0 != 0 {
-            self.controller.note_progress(id, Measures::from(measures));
-        }
+        self.controller.note_progress(id, Measures::from(measures));
     }
 
     /// The failure of a copy of backups that had to leave out damaged ones.
@@ -132,7 +130,9 @@ impl Drop for Attended {
     fn drop(&mut self) {
         let task = &self.0;
         Running::of(&task.controller).remove(task);
-        task.controller.forget_progress(task.id());
+        if let Some(id) = task.id() {
+            task.controller.forget_progress(id);
+        }
         let interrupted = || Err(Error::aborted("the work was interrupted"));
         task.ended.send_modify(|ended| _ = ended.get_or_insert_with(interrupted));
     }

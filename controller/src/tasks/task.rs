@@ -138,10 +138,18 @@ impl Task {
             return Ok(());
         }
         Running::of(&self.controller).begin(&self.run, begin).await?;
-        let id = self.id();
-        self.progress.update(|it| (it.task, it.step) = (Some(id.0), step));
+        let id = self.id_in_api();
+        self.progress.update(|it| {
+            it.task = Some(id);
+            it.step = step;
+        });
         failpoint::hold("task.begun").await;
         Ok(())
+    }
+
+    /// The task's ID as the API gives it, where 0 stands for none.
+    pub fn id_in_api(&self) -> u64 {
+        self.id().map_or(0, |id| id.0)
     }
 
     /// Whether beginning this task now would be refused because of conflicting work.

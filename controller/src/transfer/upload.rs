@@ -100,7 +100,7 @@ pub async fn upload(
             kind: VolumeKind::Upload.as_str().into(),
             name: header.name.clone(),
             state: "creating".into(),
-            task: task.id().0,
+            task: task.id_in_api(),
             ..Default::default()
         }),
         ended = task.ended() => Ok(v1::WorkProgress::from_message(ended?).volume.unwrap_or_default()),
@@ -128,7 +128,7 @@ fn task_for(
         Some((task, _)) => Err(Error::already_exists(format!(
             "the {kind} {name} is being uploaded by task {0}, with other contents or by another user; choose another name, or run \
              `bell task cancel {0}`",
-            task.id()
+            task.id_in_api()
         ))),
         None if header.offset != 0 => Err(no_upload(kind, name)),
         None => {
@@ -187,7 +187,7 @@ pub async fn get_upload(
         offset = stored_bytes(&Target { file, worker }).await?;
     }
     Ok(v1::UploadStatus {
-        task: task.id().0,
+        task: task.id_in_api(),
         resume_key: header.resume_key,
         bytes: header.bytes,
         offset,

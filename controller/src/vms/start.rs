@@ -112,7 +112,7 @@ async fn begin_once(
     let has_begun = work.recall::<()>(kind.as_str()).is_some();
     if has_begun {
         let state = controller.state();
-        for (_, later) in state.tasks.range(work.id()..) {
+        for later in state.tasks.values().filter(|it| work.id().is_none_or(|own| it.id >= own)) {
             if later.vm == vm.id && later.kind == kind {
                 return Ok(Some(later.id));
             }

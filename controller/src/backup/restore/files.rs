@@ -29,10 +29,10 @@ const OWN_JOB_BYTES_MIN: u64 = 16 << 20;
 pub(super) struct File {
     name: String,
     kind: VolumeKind,
-    /// The storage that held the file; empty if the file was given by path.
-    storage: String,
-    /// The name of the file's volume at the time of the backup; empty if it is unknown.
-    volume: String,
+    /// The storage that held the file; `None` if the file was given by path.
+    storage: Option<String>,
+    /// The name of the file's volume at the time of the backup, if it is known.
+    volume: Option<String>,
     is_writable: bool,
     is_encrypted: bool,
     /// Whether the original file is used instead of a restored copy. For that, the original must still exist, be
@@ -47,8 +47,8 @@ pub(super) fn files(record: &v1::BackedUpVm, spec: &Spec) -> Vec<File> {
         files.push(File {
             name: recorded.file.clone(),
             kind,
-            storage: recorded.storage.clone(),
-            volume: recorded.name.clone(),
+            storage: if_set(&recorded.storage),
+            volume: if_set(&recorded.name),
             is_writable: !disk.read_only,
             is_encrypted: is_encrypted(&disk.path),
             is_reused: disk.read_only && kind != VolumeKind::Seed,
@@ -59,8 +59,8 @@ pub(super) fn files(record: &v1::BackedUpVm, spec: &Spec) -> Vec<File> {
             files.push(File {
                 name: name.into(),
                 kind: VolumeKind::Kernel,
-                storage: String::new(),
-                volume: String::new(),
+                storage: None,
+                volume: None,
                 is_writable: false,
                 is_encrypted: false,
                 is_reused: true,
@@ -68,6 +68,11 @@ pub(super) fn files(record: &v1::BackedUpVm, spec: &Spec) -> Vec<File> {
         }
     }
     files
+}
+
+/// A text of the backup's record, in which an empty one stands for none.
+fn if_set(text: &str) -> Option<String> {
+    if text.is_empty() { None } else { Some(text.to_owned()) }
 }
 
 /// Decides for each file whether to restore a copy, or to reuse the original file from which the backup was made.
@@ -175,6 +180,10 @@ async fn restore_cd(
     }
 }
 
+fn is_free_disk_name(state: &State, name: &str) -> bool {
+    check_name("disk", name).is_ok() && state.find_volume(VolumeKind::Disk, name).is_none()
+}
+
 /// A file that a data mover has to write.
 struct FileWrite {
     target: v1::RestoreTarget,
@@ -275,17 +284,16 @@ async fn add_volumes(
         }
         let stored = backup.files.iter().find(|stored| stored.name == file.name);
         let bytes = stored.ok_or_else(|| record::unreadable("a file is missing"))?.bytes;
-        let is_free = controller.state().find_volume(file.kind, &file.volume).is_none();
         let is_own = request.name.is_empty() && file.kind == VolumeKind::Disk;
-        let name = if is_own && is_free && check_name("disk", &file.volume).is_ok() {
-            file.volume.clone()
-        } else {
-            volume_name(controller, file.kind, &vm.spec.name)
+        let name = match &file.volume {
+            Some(old) if is_own && is_free_disk_name(&controller.state(), old) => old.clone(),
+            _ => volume_name(controller, file.kind, &vm.spec.name),
         };
-        let is_there = controller.state().storage(&file.storage).is_ok();
-        let storage = match request.storage.as_str() {
-            "" if is_there => file.storage.as_str(),
-            wanted => wanted,
+        let storage = match &file.storage {
+            Some(old) if request.storage.is_empty() && controller.state().storage(old).is_ok() => {
+                old
+            }
+            _ => &request.storage,
         };
         let volume =
             new_volumes::volume(file.kind, &name, storage, &format!("backup {}", backup.id));

@@ -9,7 +9,7 @@ use bellwether_core::tasks::work::Target;
 use bellwether_core::tasks::work::{Operation, Work};
 use bellwether_core::{State, Vm};
 use bellwether_proto::v1;
-use bellwether_types::TaskId;
+
 use bellwether_types::VmId;
 use prost::Message;
 
@@ -95,8 +95,8 @@ pub(super) async fn cancel_backup(
         return Err(Error::refused(format!("VM {name} is not being backed up")));
     };
     match running.id() {
-        TaskId(0) => running.stop(&requester.by),
-        task => {
+        None => running.stop(&requester.by),
+        Some(task) => {
             commit(controller, Change::CancelTask { task, by: requester.by.clone() }).await?;
         }
     }

@@ -7,7 +7,7 @@ use bellwether_proto::v1;
 use bellwether_proto::v1::host_screens_client::HostScreensClient;
 use bellwether_proto::v1::screen_input::Input;
 use bellwether_screen::Framebuffer;
-use bellwether_types::TaskId;
+
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
@@ -46,7 +46,7 @@ impl Link {
     pub async fn connect(screen: &Screen, runner: Runner, node: &Node) -> Result<Self, Error> {
         let controller = &screen.controller;
         let term = controller.raft.status().term;
-        let order = Some(agents::order(term, TaskId(0), screen.id, runner.epoch, node)?);
+        let order = Some(agents::order(term, None, screen.id, runner.epoch, node)?);
         let (up, requests) = mpsc::channel(QUEUE);
         let _has_room = up.try_send(v1::ScreenUp { order, input: None });
         let channel = controller.links.host(node, Use::Bulk).map_err(Error::unavailable)?;

@@ -14,7 +14,7 @@ use std::time::Duration;
 use bellwether_core::{Node, Runner};
 use bellwether_proto::v1;
 use bellwether_raft::StateView;
-use bellwether_types::{TaskId, VmId};
+use bellwether_types::VmId;
 use futures::Stream;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
@@ -175,7 +175,7 @@ impl Relay {
 
     async fn connect(&self, runner: Runner, node: &Node, seen: u64) -> Result<Link, Error> {
         let term = self.controller.raft.status().term;
-        let order = Some(agents::order(term, TaskId(0), self.id, runner.epoch, node)?);
+        let order = Some(agents::order(term, None, self.id, runner.epoch, node)?);
         let (up, requests) = mpsc::channel(QUEUE);
         let _has_room = up.try_send(v1::ConsoleUp { order, data: Vec::new(), hvc0: self.hvc0 });
         let mut agent = self.controller.links.agent(node).map_err(Error::unavailable)?;

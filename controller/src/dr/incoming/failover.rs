@@ -121,8 +121,7 @@ async fn take_ownership(
 /// cancellation ends only the wait for the VMs.
 async fn cancellation(task: Option<&Task>, name: &str) -> Error {
     let Some(task) = task else { return std::future::pending().await };
-    let canceller =
-        |state: &State| state.cluster_tasks.get(&task.id())?.work.as_ref()?.cancelled_by.clone();
+    let canceller = |state: &State| task.in_state(state)?.work.as_ref()?.cancelled_by.clone();
     match until(&task.controller, canceller).await {
         Ok(who) => {
             let cancelled = task.give_up(&who);

@@ -108,7 +108,7 @@ impl Commands {
     /// Builds the header of a command to a node, with the node's boot id as this leader knows it.
     fn order(&self, node: NodeId, epoch: Epoch) -> Result<Option<v1::Order>> {
         let (term, task, vm) = (self.term, self.task.id, self.task.vm);
-        let order = order(term, task, vm, epoch, self.node(node)?);
+        let order = order(term, Some(task), vm, epoch, self.node(node)?);
         order.map(Some).map_err(|error| Failure::Unknown(error.message().to_owned()))
     }
 

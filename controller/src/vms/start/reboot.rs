@@ -54,7 +54,7 @@ pub async fn reboot_vm(
         _ = async { reports.wait_for(|it| !it.step.is_empty()).await.map(drop) } => {}
         ended = task.ended() => drop(ended?),
     }
-    vm_reply(controller, &requester.scope, &vm, task.id().0)
+    vm_reply(controller, &requester.scope, &vm, task.id_in_api())
 }
 
 /// Fails as the VM's start would once the VM is off.

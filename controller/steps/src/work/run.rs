@@ -38,10 +38,27 @@ pub struct Run<L> {
 
 /// A local copy of the task's record. At cluster version 2, the replicated state holds only part of it, or nothing.
 pub(super) struct Record {
-    /// The task's ID. It is `None` until the task has begun, and 0 if the cluster version does not record the task.
-    pub id: Option<TaskId>,
+    pub begun: Begun,
     pub subject: String,
     pub work: Work,
+}
+
+/// Whether the work has begun, and as which task.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Begun {
+    NotYet,
+    /// The cluster version does not record such a task, so it has no ID.
+    Unrecorded,
+    As(TaskId),
+}
+
+impl Begun {
+    pub fn id(self) -> Option<TaskId> {
+        match self {
+            Self::As(id) => Some(id),
+            Self::NotYet | Self::Unrecorded => None,
+        }
+    }
 }
 
 /// Why a step is not known to be committed.
@@ -59,7 +76,7 @@ impl<L: Log> Run<L> {
             is_resumed: false,
             by,
             keeps_running,
-            record: Mutex::new(Record { id: None, subject: String::new(), work }),
+            record: Mutex::new(Record { begun: Begun::NotYet, subject: String::new(), work }),
             stopped_by: Watch::default(),
             has_given_up: AtomicBool::default(),
             is_reported: AtomicBool::default(),
@@ -68,23 +85,31 @@ impl<L: Log> Run<L> {
     }
 
     pub fn resumed(log: L, task: &ClusterTask, work: &Work) -> Self {
-        let (id, subject) = (Some(task.id), task.subject.clone());
-        let record = Mutex::new(Record { id, subject, work: work.clone() });
+        let record = Mutex::new(Record {
+            begun: Begun::As(task.id),
+            subject: task.subject.clone(),
+            work: work.clone(),
+        });
         Self { is_resumed: true, record, ..Self::new(log, task.by.clone(), Work::default(), true) }
     }
 
-    /// The task's ID. It is 0 until the task has begun, and also if the cluster version does not record the task.
-    pub fn id(&self) -> TaskId {
-        self.record.lock().id.unwrap_or(TaskId(0))
+    /// The task's ID. It is `None` until the task has begun, and also if the cluster version does not record the task.
+    pub fn id(&self) -> Option<TaskId> {
+        self.record.lock().begun.id()
+    }
+
+    /// The task's record in the replicated state, if it has one.
+    pub fn in_state<'a>(&self, state: &'a State) -> Option<&'a ClusterTask> {
+        state.cluster_tasks.get(&self.id()?)
     }
 
     pub fn has_begun(&self) -> bool {
-        self.record.lock().id.is_some()
+        self.record.lock().begun != Begun::NotYet
     }
 
     /// Whether the work has begun as a recorded task that outlives its client.
     pub fn keeps_running(&self) -> bool {
-        self.keeps_running && self.id().0 != 0
+        self.keeps_running && self.id().is_some()
     }
 
     pub fn read<T>(&self, read: impl FnOnce(&Work) -> T) -> T {
@@ -117,9 +142,12 @@ impl<L: Log> Run<L> {
         }
         // A task that does not survive a leader change needs no record of its steps. Its final step is still recorded,
         // so that the order in the Raft log decides whether that step or a cancellation came first.
-        let change = if self.is_recorded() && (self.keeps_running || step.is_final) {
+        let change = if let Some(task) = self.id()
+            && self.is_recorded()
+            && (self.keeps_running || step.is_final)
+        {
             let change = change.map(Box::new);
-            Some(Change::WorkStep { task: self.id(), step: step.clone(), change })
+            Some(Change::WorkStep { task, step: step.clone(), change })
         } else {
             change
         };
@@ -145,14 +173,14 @@ impl<L: Log> Run<L> {
 
     /// Whether the replicated state has the task's full record, and not only the part that cluster version 2 knows.
     fn is_recorded(&self) -> bool {
-        let (state, id) = (self.log.state(), self.id());
-        let work = state.cluster_tasks.get(&id).and_then(|task| task.work.as_ref());
+        let state = self.log.state();
+        let work = self.in_state(&state).and_then(|task| task.work.as_ref());
         work.is_some_and(|work| work.operation != Operation::Copy)
     }
 
     /// The user who cancelled the task; `None` if nobody has, or if the cancellation came too late.
     pub fn canceller(&self, state: &State) -> Option<String> {
-        let asked = || state.cluster_tasks.get(&self.id())?.work.as_ref()?.cancelled_by.clone();
+        let asked = || self.in_state(state)?.work.as_ref()?.cancelled_by.clone();
         let stopped = self.stopped_by.read(Clone::clone);
         let who = asked().or(stopped)?;
         if self.read(|work| work.is_committed) { None } else { Some(who) }
@@ -217,7 +245,7 @@ impl<L: Log> Run<L> {
 
     /// The time at which an earlier leader began this task; `None` unless the task was resumed.
     pub fn first_begun_ms(&self) -> Option<u64> {
-        let begun_ms = self.log.state().cluster_tasks.get(&self.id()).map(|it| it.created_at);
+        let begun_ms = self.in_state(&self.log.state()).map(|it| it.created_at);
         if self.is_resumed { begun_ms } else { None }
     }
 
@@ -245,8 +273,10 @@ impl<L: Log> Run<L> {
         job: impl Future<Output = Result<T, L::Error>>,
         decode: fn(Vec<u8>) -> Option<T>,
     ) -> Result<T, L::Error> {
-        if self.is_resumed {
-            let resume = Change::Work(WorkChange::Resume { task: self.id() });
+        if self.is_resumed
+            && let Some(task) = self.id()
+        {
+            let resume = Change::Work(WorkChange::Resume { task });
             let _only_a_line_in_its_log = commit(&self.log, resume).await;
         }
         if let Some(result) = self.value(RESULT).and_then(decode) {
@@ -264,10 +294,8 @@ impl<L: Log> Run<L> {
     /// Commits the end of the task. If that fails, `supervise` later finds the task orphaned, on this leader or the
     /// next.
     pub async fn end(&self, outcome: Result<(), String>, result: Vec<u8>) {
-        let (task, is_recorded) = (self.id(), self.is_recorded());
-        if task.0 == 0 {
-            return;
-        }
+        let Some(task) = self.id() else { return };
+        let is_recorded = self.is_recorded();
         let is_cancelled = is_recorded && outcome.is_err() && self.has_given_up();
         let is_reported = is_recorded && self.is_reported.load(Ordering::Relaxed);
         let result = if is_recorded { result } else { Vec::new() };

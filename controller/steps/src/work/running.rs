@@ -13,7 +13,7 @@ use bellwether_core::{Outcome, State, version};
 use bellwether_types::TaskId;
 use parking_lot::Mutex;
 
-use super::run::{Record, Run};
+use super::run::{Begun, Record, Run};
 use crate::log::Cause::{Aborted, Refused};
 use crate::log::{Log, commit, first, until};
 
@@ -57,7 +57,9 @@ fn refused<L: Log>(Obstacle { task, text, .. }: &Obstacle) -> L::Error {
 }
 
 /// Copies only those fields of a task that the check for conflicts needs.
-fn outline(id: TaskId, subject: String, work: &Work) -> ClusterTask {
+fn outline(id: Option<TaskId>, subject: String, work: &Work) -> ClusterTask {
+    // A `ClusterTask` needs an ID. No task has the ID 0, and refusals do not name it.
+    let id = id.unwrap_or(TaskId(0));
     let Work { operation, is_committed, .. } = *work;
     let (key, targets) = (work.key.clone(), work.targets.clone());
     let work = Some(Work { key, operation, targets, is_committed, ..Work::default() });
@@ -80,7 +82,7 @@ impl<L: Log, T: Deref<Target = Run<L>>> Running<T> {
     }
 
     pub fn with_id(&self, id: TaskId) -> Option<Arc<T>> {
-        self.tasks.lock().iter().find(|task| task.id() == id).cloned()
+        self.tasks.lock().iter().find(|task| task.id() == Some(id)).cloned()
     }
 
     /// Whether any work uses this target, including work that this leader inherited from an earlier one.
@@ -91,8 +93,8 @@ impl<L: Log, T: Deref<Target = Run<L>>> Running<T> {
 
     fn outlines(&self) -> Vec<ClusterTask> {
         let of = |task: &Arc<T>| {
-            let Record { id, subject, work } = &*task.record.lock();
-            outline(id.unwrap_or(TaskId(0)), subject.clone(), work)
+            let Record { begun, subject, work } = &*task.record.lock();
+            outline(begun.id(), subject.clone(), work)
         };
         self.tasks.lock().iter().map(of).collect()
     }
@@ -107,7 +109,7 @@ impl<L: Log, T: Deref<Target = Run<L>>> Running<T> {
 
     /// The other work that this work must wait for now, if any, according to the table of conflicting operations.
     pub fn awaited(&self, run: &Run<L>) -> Option<Obstacle> {
-        let work = run.read(|work| outline(TaskId(0), String::new(), work)).work?;
+        let work = run.read(|work| outline(None, String::new(), work)).work?;
         self.obstacle(&run.log, &work, Rule::Waits)
     }
 
@@ -132,17 +134,17 @@ impl<L: Log, T: Deref<Target = Run<L>>> Running<T> {
             _ if work.operation.is_copy() => Some(work.for_version_2()),
             _ => None,
         };
-        let id = match recorded {
-            None => TaskId(0),
+        let begun = match recorded {
+            None => Begun::Unrecorded,
             Some(work) => {
                 let begin = WorkChange::Begin { subject, by: run.by.clone(), pool, work };
                 match commit(&run.log, Change::Work(begin)).await? {
-                    Outcome::Task(id) => id,
+                    Outcome::Task(id) => Begun::As(id),
                     _ => return Err(Aborted.of::<L>("no task was begun")),
                 }
             }
         };
-        run.record.lock().id = Some(id);
+        run.record.lock().begun = begun;
         Ok(())
     }
 
@@ -151,7 +153,8 @@ impl<L: Log, T: Deref<Target = Run<L>>> Running<T> {
         if let Some(obstacle) = self.obstacle(&run.log, work, Rule::Refused) {
             return Err(obstacle);
         }
-        *run.record.lock() = Record { id: None, subject: subject.into(), work: work.clone() };
+        *run.record.lock() =
+            Record { begun: Begun::NotYet, subject: subject.into(), work: work.clone() };
         Ok(())
     }
 
@@ -187,8 +190,7 @@ impl<L: Log, T: Deref<Target = Run<L>>> Running<T> {
         if let Some(obstacle) = log.state().obstacle(&work, Rule::Refused, &local) {
             return Err(refused::<L>(&obstacle));
         }
-        let outline =
-            Arc::new(outline(TaskId(0), "a request that is being committed".into(), &work));
+        let outline = Arc::new(outline(None, "a request that is being committed".into(), &work));
         let mut reserved = self.reserved.lock();
         reserved.retain(|it| it.strong_count() > 0);
         reserved.push(Arc::downgrade(&outline));
