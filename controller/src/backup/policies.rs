@@ -27,7 +27,7 @@ use super::restore::trial;
 use super::{repository, schedule};
 use crate::backup;
 use crate::base::clock::wall_ms;
-use crate::base::commit::until;
+use crate::base::commit::until_true;
 use crate::base::controller::Controller;
 use crate::base::error::Error;
 use crate::base::leadership::while_leading;
@@ -76,9 +76,8 @@ pub async fn run_backup_policy(
         return Err(Error::refused(format!("policy {name} is already running; wait for that run")));
     }
     controller.part::<Requests>().0.lock().insert(name.clone(), before.last_at);
-    let has_begun =
-        |state: &State| runs(state).is_none_or(|it| it.last_at != before.last_at).then_some(());
-    while_leading(controller, until(controller, has_begun)).await?;
+    let has_begun = |state: &State| runs(state).is_none_or(|it| it.last_at != before.last_at);
+    while_leading(controller, until_true(controller, has_begun)).await?;
     Ok(v1::Done {})
 }
 
@@ -279,7 +278,7 @@ impl Run {
         let (groups, mut problems) = groups(&self.controller.state(), settings);
         let mut untested = VecDeque::from_iter(groups.into_iter().flatten());
         while let Some(id) = untested.pop_front() {
-            if until(&self.controller, |state| self.may_test(state).then_some(())).await.is_err() {
+            if until_true(&self.controller, |state| self.may_test(state)).await.is_err() {
                 break;
             }
             let Some(settings) = self.settings() else { break };

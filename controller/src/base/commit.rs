@@ -105,6 +105,14 @@ pub async fn until<T>(
     }
 }
 
+/// Waits until `test` holds for the replicated state.
+pub async fn until_true(
+    controller: &Controller,
+    mut test: impl FnMut(&State) -> bool,
+) -> Result<(), Error> {
+    until(controller, |state| if test(state) { Some(()) } else { None }).await
+}
+
 fn stopping() -> Error {
     Error::aborted("this controller is stopping")
 }

@@ -24,7 +24,7 @@ use tokio::time::timeout;
 use super::new_volumes::follow_copy;
 use super::storages::normalised;
 use crate::base::agents::{storage, within};
-use crate::base::commit::{refusal, require_catalog, until};
+use crate::base::commit::{refusal, require_catalog, until_true};
 use crate::base::controller::Controller;
 use crate::base::error::Error;
 use crate::base::files::{self, CALL_TIMEOUT};
@@ -151,8 +151,8 @@ async fn copy_files(
     copy: &v1::CopyStorageRequest,
 ) -> Result<u64, Error> {
     if task.is_resumed {
-        let has_node = |state: &State| (!files::workers(state).is_empty()).then_some(());
-        let online = task.unless_cancelled(until(controller, has_node));
+        let has_node = |state: &State| !files::workers(state).is_empty();
+        let online = task.unless_cancelled(until_true(controller, has_node));
         timeout(NODE_WAIT_MAX, online).await.map_err(|_| files::no_worker())??;
     }
     let mut passes_left = if copy.key.is_empty() { 1 } else { PASSES_MAX };

@@ -20,7 +20,7 @@ use bellwether_types::{TaskId, VmId};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::journal;
-use crate::base::commit::{require_tasks, until};
+use crate::base::commit::{require_tasks, until, until_true};
 use crate::base::controller::Controller;
 use crate::base::error::Error;
 use crate::base::links::Use;
@@ -260,10 +260,10 @@ impl Test<'_> {
         let order = v1::Order { vm_id: self.vm(), epoch, ..Default::default() };
         HostFaultsClient::new(channel).kill_vmm(order).await?;
         let is_back = |state: &State| {
-            let runner = state.vms.get(&self.id)?.place.runner()?;
-            (runner.epoch.0 > epoch && state.is_up(self.id)).then_some(())
+            let runner = state.vms.get(&self.id).and_then(|vm| vm.place.runner());
+            runner.is_some_and(|it| it.epoch.0 > epoch) && state.is_up(self.id)
         };
-        until(controller, is_back).await?;
+        until_true(controller, is_back).await?;
         self.if_it_writes(passed("its VMM was killed, and the cluster restarted it", begun)).await
     }
 

@@ -13,7 +13,7 @@ use bellwether_proto::v1;
 use bellwether_types::VmId;
 use tokio::time::timeout;
 
-use crate::base::commit::{commit, refusal, require_tasks, until};
+use crate::base::commit::{commit, refusal, require_tasks, until_true};
 use crate::base::controller::Controller;
 use crate::base::error::Error;
 use crate::base::files;
@@ -107,7 +107,7 @@ async fn delete(
         TaskRequest { vm: vm.id, kind: TaskKind::Delete, node: None, by: requester.by.clone() };
     commit(controller, change(request)).await?;
     drop(reserved);
-    let gone = until(controller, |state| (!state.vms.contains_key(&vm.id)).then_some(()));
+    let gone = until_true(controller, |state| !state.vms.contains_key(&vm.id));
     timeout(WAIT_MAX, gone).await.ok().and_then(Result::ok).ok_or_else(|| {
         let name = &vm.spec.name;
         Error::timed_out(format!("VM {name} is still being deleted; see `bell task list`"))

@@ -14,7 +14,7 @@ use futures::future::join_all;
 use tokio::time::{sleep, timeout};
 
 use crate::base::agents::{on_any_node, storage, within};
-use crate::base::commit::until;
+use crate::base::commit::{until, until_true};
 use crate::base::controller::Controller;
 use crate::base::error::Error;
 use crate::base::files::CALL_TIMEOUT;
@@ -111,9 +111,8 @@ pub async fn stop_test_vm(
             (None, Err(error)) if vm.task.is_none() => return Err(error),
             (None, _) => sleep(RETRY_DELAY).await,
             (task, _) => {
-                let has_ended =
-                    |it: &State| (it.vms.get(&id).and_then(|vm| vm.task) != task).then_some(());
-                until(controller, has_ended).await?;
+                let has_ended = |it: &State| it.vms.get(&id).and_then(|vm| vm.task) != task;
+                until_true(controller, has_ended).await?;
             }
         }
     }
@@ -170,9 +169,9 @@ async fn stop_and_delete(
     // A stop could cancel the deletion that an earlier attempt has begun.
     let is_not_being_deleted = |state: &State| {
         let task = state.vms.get(&id).and_then(|vm| state.tasks.get(&vm.task?));
-        task.is_none_or(|task| task.kind != TaskKind::Delete).then_some(())
+        task.is_none_or(|task| task.kind != TaskKind::Delete)
     };
-    until(controller, is_not_being_deleted).await?;
+    until_true(controller, is_not_being_deleted).await?;
     stop_test_vm(controller, requester, id).await?;
     let disks = find_vm(controller, &requester.scope, &id.to_string())?.spec.base.disks;
     let mut only_disks = Vec::from_iter(disks.iter().map(|it| it.path.display().to_string()));

@@ -69,6 +69,14 @@ pub async fn until<L: Log, T>(
     }
 }
 
+/// Waits until `test` holds for the replicated state.
+pub(crate) async fn until_true<L: Log>(
+    log: &L,
+    mut test: impl FnMut(&State) -> bool,
+) -> Result<(), L::Error> {
+    until(log, |state| if test(state) { Some(()) } else { None }).await
+}
+
 /// Waits for the first of two futures, and drops the other. If both are ready, the left one wins.
 pub(crate) async fn first<A, B>(
     left: impl Future<Output = A>,

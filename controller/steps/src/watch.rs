@@ -47,4 +47,8 @@ impl<T> Watch<T> {
         });
         found.await
     }
+
+    pub async fn until_true(&self, mut test: impl FnMut(&T) -> bool) {
+        self.until(|value| if test(value) { Some(()) } else { None }).await;
+    }
 }

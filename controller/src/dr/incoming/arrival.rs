@@ -20,7 +20,7 @@ use super::described::{self, Described};
 use super::local::{Arrival, arrival_plan};
 use super::preflight::check_owner;
 use super::{Takeover, files, points, preflight};
-use crate::base::commit::{Leading, until};
+use crate::base::commit::{Leading, until_true};
 use crate::base::controller::Controller;
 use crate::base::error::{Error, ErrorKind};
 use crate::base::rpc::Incoming;
@@ -396,11 +396,10 @@ async fn settle_cancellation(
 ) -> Result<v1::RecoveryReport, Error> {
     let (controller, Replication { id, name, .. }) = (&task.controller, replication);
     task.progress.step("waiting for the owner to abort the switchover");
-    let has_other_role = |state: &State| {
-        state.dr.replications.get(id).is_none_or(|it| it.role != Role::Replica).then_some(())
-    };
+    let has_other_role =
+        |state: &State| state.dr.replications.get(id).is_none_or(|it| it.role != Role::Replica);
     let is_settled = tokio::select! {
-        changed = until(controller, has_other_role) => changed.is_ok(),
+        changed = until_true(controller, has_other_role) => changed.is_ok(),
         answer = timeout(LAST_ATTEMPT_WAIT_MAX, await_owner(controller, replication)) => {
             answer.unwrap_or(false)
         }

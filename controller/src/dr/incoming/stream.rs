@@ -19,7 +19,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::receive::{Inbound, Receiving};
 use super::start;
 use crate::backup::mover::{Input, Job, Mover, Output};
-use crate::base::commit::{Leading, refusal, until};
+use crate::base::commit::{Leading, refusal, until_true};
 use crate::base::controller::Controller;
 use crate::base::error::{Error, ErrorKind};
 use crate::base::leadership::while_leading;
@@ -108,8 +108,7 @@ async fn serve(
     displaced: oneshot::Receiver<()>,
 ) -> Result<(), Error> {
     let id = &replication.id;
-    let outdated =
-        until(&controller, |state| steps::is_outdated(state, &replication).then_some(()));
+    let outdated = until_true(&controller, |state| steps::is_outdated(state, &replication));
     let relayed = while_leading(&controller, relay(&controller, &replication, source, &answers));
     let result = tokio::select! {
         biased;

@@ -21,7 +21,7 @@ use tonic::Response;
 use tonic::transport::Channel;
 
 use super::{excerpt, pairing, site_with_key};
-use crate::base::commit::until;
+use crate::base::commit::until_true;
 use crate::base::controller::Controller;
 use crate::base::error::{Error, ErrorKind};
 use crate::dr::link::Links;
@@ -327,8 +327,7 @@ pub fn admit(controller: &Arc<Controller>, info: &ConnectInfo) -> Option<BoxFutu
                 last_seen_at = called_at.map_or(last_seen_at, |at| at.max(last_seen_at));
             }
         };
-        let removed =
-            until(&controller, |state| (!state.dr.sites.contains_key(&site)).then_some(()));
+        let removed = until_true(&controller, |state| !state.dr.sites.contains_key(&site));
         tokio::select! {
             () = silent => {}
             _ = removed => {}

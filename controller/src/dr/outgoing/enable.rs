@@ -21,7 +21,7 @@ use super::sender::{Sender, Subject, subjects};
 use super::status::problem;
 use super::{CALL_TIMEOUT, check_owner_current, describe, remove, settings, wire_settings};
 use crate::base::agents::within;
-use crate::base::commit::{refusal, until};
+use crate::base::commit::{refusal, until_true};
 use crate::base::controller::Controller;
 use crate::base::error::{Error, ErrorKind};
 use crate::base::files::storage_ref;
@@ -255,11 +255,10 @@ pub async fn await_removal(
     controller: &Arc<Controller>,
     replication: &Replication,
 ) -> Result<(), Error> {
-    let is_gone =
-        |state: &State| (!state.dr.replications.contains_key(&replication.id)).then_some(());
+    let is_gone = |state: &State| !state.dr.replications.contains_key(&replication.id);
     let outcome = async {
         tokio::select! {
-            gone = until(controller, is_gone) => gone,
+            gone = until_true(controller, is_gone) => gone,
             refusal = until_outdated(controller, &replication.id) => Err(refusal),
         }
     };

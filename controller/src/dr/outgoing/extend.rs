@@ -14,7 +14,7 @@ use super::enable::{describe_files, is_refusal, records};
 use super::sender::Subject;
 use super::{CALL_TIMEOUT, describe, generation, settings};
 use crate::base::agents::within;
-use crate::base::commit::until;
+use crate::base::commit::until_true;
 use crate::base::controller::Controller;
 use crate::base::error::{Error, ErrorKind};
 use crate::dr::outgoing::Outgoing;
@@ -55,10 +55,9 @@ pub async fn add_vms(
     match answer {
         Some(Ok(())) => {}
         Some(Err(refusal)) => {
-            let are_gone = |state: &State| {
-                added.iter().all(|vm| state.replication_of(*vm).is_none()).then_some(())
-            };
-            let _withdrawn_later = timeout(ANSWER_WAIT_MAX, until(controller, are_gone)).await;
+            let are_gone =
+                |state: &State| added.iter().all(|vm| state.replication_of(*vm).is_none());
+            let _withdrawn_later = timeout(ANSWER_WAIT_MAX, until_true(controller, are_gone)).await;
             return Err(refusal);
         }
         None => {

@@ -43,7 +43,7 @@ pub fn mark(switch: &Switch, vm: VmId, count: u64) {
 pub async fn next_pieces(switch: &Switch, vm: VmId) -> Option<v1::MirrorPieces> {
     let has_update =
         |it: &steps::Member<Pieces>| !it.memory.waiting.is_empty() || it.file.is_some();
-    switch.until(|shared| shared.members.get(&vm).is_none_or(has_update).then_some(())).await;
+    switch.until_true(|shared| shared.members.get(&vm).is_none_or(has_update)).await;
     switch.update(vm, |member| member.memory.next_batch()).flatten()
 }
 

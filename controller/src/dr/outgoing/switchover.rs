@@ -16,7 +16,7 @@ use super::status::problem;
 use super::switch::{Shared, Switch};
 use super::{CALL_TIMEOUT, generation};
 use crate::base::agents::{is_unknown, within};
-use crate::base::commit::{Leading, until};
+use crate::base::commit::{Leading, until_true};
 use crate::base::controller::Controller;
 use crate::base::error::Error;
 use crate::dr::incoming::cannot_keep_changes;
@@ -87,7 +87,7 @@ pub async fn await_switchover(controller: &Controller, id: &str) -> Result<(), E
     }
     // Also wait until the replicated state shows the switchover as aborted, refused or accepted. Once a switchover is
     // stopping the VMs, it continues even after its task has ended.
-    until(controller, |state| steps::is_settled(state, id).then_some(())).await
+    until_true(controller, |state| steps::is_settled(state, id)).await
 }
 
 /// Waits for the outcome of the switchover attempt that the previous leader began. Returns a report if the VMs have
@@ -213,8 +213,8 @@ async fn watch(
     controller.part::<Outgoing>().flow(replication).wake.notify_one();
     let (id, name) = (&replication.id, &replication.name);
     let site = controller.state().site_name(replication.peer);
-    let is_past = |state: &State| (switching(state, id) != Some(switch.attempt)).then_some(());
-    while timeout(REPORT_INTERVAL, until(controller, is_past)).await.is_err() {
+    let is_past = |state: &State| switching(state, id) != Some(switch.attempt);
+    while timeout(REPORT_INTERVAL, until_true(controller, is_past)).await.is_err() {
         switch.read(|shared| report_copy(shared, switch.cold, progress));
     }
     progress.step(format!("handing over to site {site}"));

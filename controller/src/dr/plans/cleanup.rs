@@ -173,7 +173,7 @@ async fn delete_vm(controller: &Controller, id: VmId) -> Result<(), Error> {
         {
             return Err(error);
         }
-        let idle = commit::until(controller, |state| task_of(state).is_none().then_some(()));
+        let idle = commit::until_true(controller, |state| task_of(state).is_none());
         timeout(TASK_WAIT_MAX, idle).await.unwrap_or(Ok(()))?;
     }
     let name = controller.state().vm_name(id);

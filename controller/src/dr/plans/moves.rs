@@ -424,9 +424,9 @@ impl Run<'_> {
             if member.tier != tier || !entry.error.is_empty() {
                 continue;
             }
-            let arrived = commit::until(self.controller, |state| {
+            let arrived = commit::until_true(self.controller, |state| {
                 let role = state.dr.replications.get(&member.replication).map(|it| &it.role);
-                (!matches!(role, Some(Role::Arriving { .. }))).then_some(())
+                !matches!(role, Some(Role::Arriving { .. }))
             });
             if !matches!(timeout_at(deadline, arrived).await, Ok(Ok(()))) {
                 let why = self.controller.part::<Problems>().of(&member.replication);

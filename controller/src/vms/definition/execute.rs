@@ -18,7 +18,7 @@ use futures::TryStreamExt;
 use tokio::time::timeout;
 
 use super::plan::Plan;
-use crate::base::commit::{commit, until};
+use crate::base::commit::{commit, until, until_true};
 use crate::base::controller::Controller;
 use crate::base::error::Error;
 use crate::base::rpc::BoxStream;
@@ -100,10 +100,10 @@ async fn await_earlier_work(
             && id.and_then(|id| state.blocking_task(state.vms.get(&id)?)).is_some())
             || work.any(|it| matches!(it.operation, Operation::Create | Operation::MoveDisk))
             || disks.any(|(_, it)| it.state == VolumeState::Creating);
-        (!is_busy).then_some(())
+        !is_busy
     };
     let busy = |_| Error::refused("the VM has been busy for ten minutes; see `bell task list`");
-    timeout(BUSY_WAIT_MAX, until(controller, is_idle)).await.map_err(busy)?
+    timeout(BUSY_WAIT_MAX, until_true(controller, is_idle)).await.map_err(busy)?
 }
 
 async fn result_of(stream: BoxStream<v1::WorkProgress>) -> Result<v1::WorkProgress, Error> {

@@ -18,7 +18,7 @@ use parking_lot::{Mutex, MutexGuard};
 
 use super::{Site, change, find};
 use crate::log::Cause::{Aborted, NotStarted};
-use crate::log::{Log, first, until};
+use crate::log::{Log, first, until_true};
 
 /// The most lease requests or queries ([`Claim`]) in one call to a witness site. It is also the most replications that
 /// a witness records for one site.
@@ -283,9 +283,9 @@ async fn wait_and_fail_over<S: Site>(
         return Err(cancelled());
     }
     // Once the failover is committed, the replication's own loop starts the VMs.
-    let committed = until(site, |state| {
+    let committed = until_true(site, |state| {
         let now = state.dr.replications.get(&own.id);
-        now.is_none_or(|now| now.generation != own.generation).then_some(())
+        now.is_none_or(|now| now.generation != own.generation)
     });
     let by = by_witness(&site.state(), mode.witness);
     first(committed, Box::pin(site.fail_over(&current, &by))).await.into_inner()

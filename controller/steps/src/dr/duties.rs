@@ -11,7 +11,7 @@ use futures::future::Either;
 use parking_lot::Mutex;
 
 use super::{Site, change, sending};
-use crate::log::{commit, first, until};
+use crate::log::{commit, first, until_true};
 
 const RETRY_MS_MAX: u64 = 2_000;
 const RETRY: Backoff =
@@ -63,8 +63,7 @@ pub async fn follow<S: Site>(site: &S, id: &str) {
             state.dr.replications.get(id).cloned().zip(current_duty(&state, id))
         };
         let Some((own, now)) = now else { return site.problems().clear(id) };
-        let changed =
-            until(site, |state| (current_duty(state, id).as_ref() != Some(&now)).then_some(()));
+        let changed = until_true(site, |state| current_duty(state, id).as_ref() != Some(&now));
         let attempt = Box::pin(async {
             let begun_ms = site.now_ms();
             let result = carry_out(site, &own, &now.1).await;

@@ -18,7 +18,7 @@ use futures::future::Either;
 use super::switch::{Stage, Switch, switching};
 use super::{Site, change, find, note_joined};
 use crate::log::Cause::Aborted;
-use crate::log::{commit, first, until};
+use crate::log::{commit, first, until, until_true};
 
 /// Creates and sends the points of one replication stream.
 pub trait Points<S: Site> {
@@ -47,7 +47,7 @@ pub(super) async fn send<S: Site>(site: &S, own: &Replication) -> Result<(), S::
         if !current.joining.is_empty() && !offer_members(site, &current).await? {
             continue;
         }
-        let reconfigured = until(site, |state| is_reconfigured(state, &current).then_some(()));
+        let reconfigured = until_true(site, |state| is_reconfigured(state, &current));
         let stream = Box::pin(site.stream(&current));
         let ended = first(first(abandoned(site, own), reconfigured), stream).await;
         let surrendered = match ended {

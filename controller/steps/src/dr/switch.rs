@@ -92,6 +92,10 @@ impl<M> Switch<M> {
         self.shared.until(test).await
     }
 
+    pub async fn until_true(&self, test: impl FnMut(&Shared<M>) -> bool) {
+        self.shared.until_true(test).await;
+    }
+
     pub fn update<T>(&self, vm: VmId, change: impl FnOnce(&mut Member<M>) -> T) -> Option<T> {
         self.shared.update(|shared| shared.members.get_mut(&vm).map(change))
     }
@@ -134,7 +138,7 @@ impl<M> Switch<M> {
     }
 
     pub(super) async fn reached(&self, stage: Stage) {
-        self.until(|shared| (shared.stage == stage).then_some(())).await;
+        self.until_true(|shared| shared.stage == stage).await;
     }
 
     pub(super) fn failure(&self) -> Option<String> {
@@ -158,11 +162,11 @@ impl<M> Switch<M> {
     }
 
     pub(super) async fn all_stopped(&self) {
-        self.until(|shared| shared.members.values().all(|it| it.is_stopped).then_some(())).await;
+        self.until_true(|shared| shared.members.values().all(|it| it.is_stopped)).await;
     }
 
     pub async fn all_sent(&self) {
-        self.until(|shared| shared.members.values().all(|it| it.is_sent).then_some(())).await;
+        self.until_true(|shared| shared.members.values().all(|it| it.is_sent)).await;
     }
 
     /// Whether a VM is still in the state in which this switchover left it: sealed in the file being sent, or stopped

@@ -11,7 +11,7 @@ use futures::future::Either;
 use super::switch::{Switch, switching};
 use super::{Site, change, find};
 use crate::log::Cause::{Refused, TimedOut};
-use crate::log::{Log, first, until};
+use crate::log::{Log, first, until_true};
 use crate::work::Run;
 
 const SETTLE_WAIT_MAX: Duration = Duration::from_secs(60);
@@ -132,12 +132,12 @@ async fn await_answer<S: Site>(
     switch: &Switch<S::Memory>,
 ) -> Result<u64, S::Error> {
     let (id, name, peer) = (&own.id, &own.name, site.state().site_name(own.peer));
-    until(site, |state| (switching(state, id) != Some(switch.attempt)).then_some(())).await?;
+    until_true(site, |state| switching(state, id) != Some(switch.attempt)).await?;
     let is_answered = |state: &State| {
         let role = state.dr.replications.get(id).map(|now| &now.role);
-        (!matches!(role, Some(Role::Surrendered { .. }))).then_some(())
+        !matches!(role, Some(Role::Surrendered { .. }))
     };
-    until(site, is_answered).await?;
+    until_true(site, is_answered).await?;
     let now = find(site, id)?;
     let why = match now.role {
         Role::Leaving { unreplicated: false, .. } | Role::Replica => return Ok(now.generation),
@@ -164,7 +164,7 @@ pub async fn await_last_attempt<L: Log>(
     id: &str,
     generation: u64,
 ) -> Result<Option<Replication>, L::Error> {
-    let settled = until(log, |state| is_settled(state, id).then_some(()));
+    let settled = until_true(log, |state| is_settled(state, id));
     let _refused_by_the_next_attempt = first(settled, log.sleep(SETTLE_WAIT_MAX)).await;
     let now = find(log, id)?;
     match now.role {

@@ -199,7 +199,7 @@ impl<L: Log> Run<L> {
     }
 
     async fn stopped(&self) {
-        self.stopped_by.until(|who| who.is_some().then_some(())).await;
+        self.stopped_by.until_true(Option::is_some).await;
     }
 
     /// Waits until the task is cancelled, and returns who cancelled it.

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 
 use super::run::{Begun, Record, Run};
 use crate::log::Cause::{Aborted, Refused};
-use crate::log::{Log, commit, first, until};
+use crate::log::{Log, commit, first, until_true};
 
 /// How long new work waits for conflicting work that is already ending.
 const ENDING_WAIT_MAX: Duration = Duration::from_secs(10);
@@ -161,15 +161,14 @@ impl<L: Log, T: Deref<Target = Run<L>>> Running<T> {
     /// Waits briefly for conflicting work that is already ending. A user who has interrupted a command can then repeat
     /// it at once, without being refused.
     async fn await_ending(&self, log: &L, Obstacle { task, key, .. }: &Obstacle) {
-        let is_over =
-            |state: &State| state.any_task(*task).is_none_or(|it| it.has_ended()).then_some(());
+        let is_over = |state: &State| state.any_task(*task).is_none_or(|it| it.has_ended());
         let ended = async {
             match self.find(|work| work.key == *key) {
                 Some(other) if other.canceller(&log.state()).is_some() => {
-                    other.is_over.until(|is_over| is_over.then_some(())).await;
+                    other.is_over.until_true(|is_over| *is_over).await;
                 }
                 Some(_) => {}
-                None => drop(until(log, is_over).await),
+                None => drop(until_true(log, is_over).await),
             }
         };
         let _refused_then = first(ended, log.sleep(ENDING_WAIT_MAX)).await;
