@@ -232,7 +232,8 @@ impl Leader {
 
     fn maintain(&mut self) {
         let is_running = self.controller.state().running_maintenance().is_some();
-        self.maintenance.run(is_running.then_some(()), |()| {
+        let wanted = if is_running { Some(()) } else { None };
+        self.maintenance.run(wanted, |()| {
             let leadership = self.leadership.clone();
             async move { bellwether_controller_steps::maintain(&leadership).await }
         });

@@ -215,7 +215,7 @@ impl State {
             at,
             level,
             vm: vm.map(|vm| vm.spec.name.clone()),
-            vm_id: vm.map(|vm| vm.id).filter(|_| self.version >= crate::version::BY_ID),
+            vm_id: if self.version >= crate::version::BY_ID { vm.map(|vm| vm.id) } else { None },
             node: about.node.map(str::to_owned),
             task: about.task,
             text: text.into(),

@@ -27,7 +27,9 @@ struct File {
 pub fn answer(head: &Head) -> Result<Response<Body>, ApiError> {
     head.require_get()?;
     let path = head.path();
-    if let Some(file) = find(path).filter(|_| path != PAGE) {
+    if path != PAGE
+        && let Some(file) = find(path)
+    {
         return Ok(asset(head, file));
     }
     let missing = |text| ApiError::new(ErrorCode::NotFound, text);

@@ -49,7 +49,7 @@ impl Call {
             }
         }
         // Send no secret to a public RPC, because an expired session must not block the next login.
-        let secret = session::secret(head).filter(|_| op.permission != "public");
+        let secret = if op.permission == "public" { None } else { session::secret(head) };
         if let Some(Ok(mut value)) = secret.map(|it| HeaderValue::try_from(format!("Bearer {it}")))
         {
             value.set_sensitive(true);
@@ -105,7 +105,7 @@ pub async fn pass_through(
 ) -> Result<Response<Body>, ApiError> {
     let is_known = !session::uses_cookie(&head) && gateway.knows(session::secret(&head));
     let Head { parts, address } = head;
-    let op = operation(parts.uri.path()).filter(|_| parts.method == http::Method::POST);
+    let op = if parts.method == http::Method::POST { operation(parts.uri.path()) } else { None };
     let text =
         "this port does not serve that call; check that `bell` is not newer than the controllers";
     let op = op.ok_or_else(|| ApiError::new(ErrorCode::Unimplemented, text))?;

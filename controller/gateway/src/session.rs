@@ -18,7 +18,7 @@ pub fn secret(head: &Head) -> Option<&str> {
         return cookie(head);
     }
     let (scheme, secret) = head.header(AUTHORIZATION).split_once(' ')?;
-    scheme.eq_ignore_ascii_case("bearer").then(|| secret.trim())
+    if scheme.eq_ignore_ascii_case("bearer") { Some(secret.trim()) } else { None }
 }
 
 fn cookie(head: &Head) -> Option<&str> {

@@ -94,11 +94,9 @@ impl Route {
 /// The copy's VM, if the copy is newer than its last good backup in that repository.
 fn newly_covered(state: &State, copy: &v1::Backup) -> Option<VmId> {
     let vm = state.vms.get(&copy.vm_id.parse().ok()?)?;
-    vm.profile
-        .last_backups
-        .get(&copy.repository)
-        .is_none_or(|it| it.order() < super::choice::order(copy))
-        .then_some(vm.id)
+    let last = vm.profile.last_backups.get(&copy.repository);
+    let is_newest = last.is_none_or(|it| it.order() < super::choice::order(copy));
+    if is_newest { Some(vm.id) } else { None }
 }
 
 pub async fn copy_backups(

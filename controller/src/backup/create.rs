@@ -74,8 +74,10 @@ impl Plan {
         let pools = BTreeSet::from_iter(
             self.vms.iter().filter_map(|vm| Some(&state.vms.get(vm)?.profile.pool)),
         );
-        let pool =
-            pools.first().filter(|_| pools.len() == 1).map(|it| (*it).clone()).unwrap_or_default();
+        let pool = match pools.first() {
+            Some(only) if pools.len() == 1 => (*only).clone(),
+            _ => String::new(),
+        };
         let mut begin = Begin { subject, pool, ..self.access.begin("", request) };
         begin.targets.extend(self.vms.iter().copied().map(Target::Vm));
         begin
@@ -243,7 +245,11 @@ async fn discard(controller: &Controller, access: &Access, group: &str, cause: E
     let deleted = async {
         // A mover that was lost may have written its manifest, so only the repository knows which backups exist.
         let mut ids = Vec::new();
-        let note = |backup: v1::Backup| ids.extend((backup.group == group).then_some(backup.id));
+        let note = |backup: v1::Backup| {
+            if backup.group == group {
+                ids.push(backup.id);
+            }
+        };
         repository::list(controller, access, note).await?;
         for delete_id in ids {
             let job = v1::PruneJob { delete_id, ..Default::default() };
@@ -317,7 +323,7 @@ fn obstacle(state: &State, vm: &Vm) -> Option<(String, Duration)> {
     }
     let node = vm.place.runner().and_then(|runner| state.nodes.get(&runner.node));
     let is_lost = !is_off && !node.is_some_and(Node::is_online);
-    is_lost.then(|| (format!("the node of VM {name} is unreachable"), WAIT_MAX))
+    if is_lost { Some((format!("the node of VM {name} is unreachable"), WAIT_MAX)) } else { None }
 }
 
 impl Part {
@@ -345,7 +351,8 @@ impl Part {
             };
             (job, vm.place.runner().and_then(|runner| state.nodes.get(&runner.node)).cloned())
         };
-        let copied = host.is_none().then_some(CopiedAt { vm: vm.id, epoch: vm.epoch });
+        let copied =
+            if host.is_none() { Some(CopiedAt { vm: vm.id, epoch: vm.epoch }) } else { None };
         let node = match host {
             Some(node) if node.lacking_for_restore().is_some() => {
                 return Err(Error::refused(format!(

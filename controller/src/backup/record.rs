@@ -56,7 +56,7 @@ pub fn sources(state: &State, vm: &Vm) -> Vec<v1::BackupSource> {
     };
     let disks = vm.spec.disks.iter().enumerate().filter(|(_, disk)| !is_cd(disk));
     let disks = disks.map(|(index, disk)| {
-        let slot = u32::try_from(disk.slot_at(index)).ok().filter(|_| !disk.read_only);
+        let slot = if disk.read_only { None } else { u32::try_from(disk.slot_at(index)).ok() };
         source(disk_file(index, disk), &disk.path, slot)
     });
     let boot = [(KERNEL, &vm.spec.kernel), (INITRD, &vm.spec.initrd)].into_iter();
@@ -164,11 +164,12 @@ pub fn insert_cd(
 ) -> Option<String> {
     let disk = cd.disk.clone().and_then(|disk| DiskSpec::try_from(disk).ok()).filter(is_cd);
     let found = disk.and_then(|disk| match cd.image.as_str() {
-        "" => may_use(&disk.path).then_some(disk),
+        "" if may_use(&disk.path) => Some(disk),
+        "" => None,
         name => {
             let (path, image) = state.find_volume(VolumeKind::Image, name)?;
             let is_same = (image.state, image.bytes) == (VolumeState::Ready, cd.bytes);
-            is_same.then(|| DiskSpec { path: path.into(), ..disk })
+            if is_same { Some(DiskSpec { path: path.into(), ..disk }) } else { None }
         }
     });
     let inserted = found.map(|disk| {

@@ -345,7 +345,7 @@ pub fn last_backup(version: u32, backup: &v1::Backup) -> LastBackup {
         id: backup.id.clone(),
         at: backup.at_ms,
         consistency: backup.consistency.clone(),
-        raised_order: is_raised.then_some(backup.order),
+        raised_order: if is_raised { Some(backup.order) } else { None },
     }
 }
 

@@ -104,7 +104,7 @@ impl Caller {
 
     /// The name of the API token, if the caller has used one.
     pub fn token_name(&self) -> Option<&str> {
-        self.name.strip_prefix("token:").filter(|_| self.kind == CallerKind::Token)
+        if self.kind == CallerKind::Token { self.name.strip_prefix("token:") } else { None }
     }
 
     /// A copy of this caller, which `serve!` passes to a handler as its `caller` argument.

@@ -92,7 +92,7 @@ fn fencing(
         Some(v1::FencingOutlook {
             storage: name,
             method: known.method.map_or("untested", FencingMethod::as_str).into(),
-            after_ms: known.shuts_out().then(|| shut_out::expected_ms(timing)),
+            after_ms: if known.shuts_out() { Some(shut_out::expected_ms(timing)) } else { None },
             reason: known.reason.clone(),
         })
     });
@@ -143,7 +143,7 @@ pub fn vm(state: &State, vm: &Vm, report: Option<&VmReport>) -> v1::Vm {
     let (seen, reason) = state_by_report(state, vm, report.map(state_and_reason));
     let is_up = matches!(seen, VmState::Running | VmState::Paused);
     let waiting = &vm.changes;
-    let next = (!waiting.is_empty()).then(|| hardware::changed(vm, waiting));
+    let next = if waiting.is_empty() { None } else { Some(hardware::changed(vm, waiting)) };
     let barred = if is_up { None } else { state.barred(vm.id) };
     let (node, file) = match &vm.place {
         Place::Runner(runner) => (state.node_name(runner.node), None),
@@ -169,7 +169,10 @@ pub fn vm(state: &State, vm: &Vm, report: Option<&VmReport>) -> v1::Vm {
             suspension(if is_own { vm.spec.name.clone() } else { String::new() }, it)
         }),
         guest_agent: seen == VmState::Running && report.is_some_and(|report| report.guest_agent),
-        balloon: report.filter(|_| is_up).and_then(|report| report.balloon).map(Into::into),
+        balloon: match report {
+            Some(report) if is_up => report.balloon.map(Into::into),
+            _ => None,
+        },
         next_spec: next.as_ref().map(|next| (&next.spec).into()),
         next_arbiter: next.map(|next| next.arbiter().to_string()).unwrap_or_default(),
         next_changes: waiting.iter().map(ToString::to_string).collect(),
@@ -304,7 +307,8 @@ pub fn any_task(state: &State, any: AnyTask<'_>) -> v1::Task {
 fn cluster_task(state: &State, task: &ClusterTask) -> v1::Task {
     let (outcome, error) = outcome(task.outcome.as_ref());
     let mut vms = task.work.iter().flat_map(|work| work.vms());
-    let only_vm = vms.next().filter(|_| vms.next().is_none());
+    let first_vm = vms.next();
+    let only_vm = if vms.next().is_none() { first_vm } else { None };
     // If the VM has moved to another pool, the users of the task's pool must not learn the VM's current name.
     let is_seen = |vm: &&Vm| task.pool.is_empty() || task.pool == vm.profile.pool;
     let vm = only_vm.and_then(|id| state.vms.get(&id)).filter(is_seen);

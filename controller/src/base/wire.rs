@@ -158,7 +158,8 @@ pub fn until(
             frame = body.frame() => frame?,
         };
         let is_data = frame.as_ref().is_ok_and(Frame::is_data);
-        Some((frame, is_data.then_some((body, end))))
+        let rest = if is_data { Some((body, end)) } else { None };
+        Some((frame, rest))
     }))
 }
 

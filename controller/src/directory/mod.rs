@@ -51,8 +51,11 @@ impl DirectoryUser {
         let is_odd = |it: char| needs_escape(it) || it == '\u{212a}';
         let qualified = |name: &str| {
             let full = format!("{}@{directory}", name.to_lowercase());
-            (!name.is_empty() && !name.contains(is_odd) && full.len() <= SUBJECT_BYTES_MAX)
-                .then_some(full)
+            if !name.is_empty() && !name.contains(is_odd) && full.len() <= SUBJECT_BYTES_MAX {
+                Some(full)
+            } else {
+                None
+            }
         };
         let unusable =
             || OutboundError::Refused(format!("`{}` cannot be a user's name", excerpt(name)));
@@ -168,7 +171,10 @@ pub fn unstable_names(directories: &Directories) -> Vec<String> {
     let warning = |(name, directory): (&String, &Directory)| {
         let Source::Oidc(settings) = &directory.source else { return None };
         let is_unstable = matches!(settings.user_claim.as_str(), "" | "preferred_username");
-        let claim = stable_user_claim(&settings.issuer).filter(|_| is_unstable)?;
+        if !is_unstable {
+            return None;
+        }
+        let claim = stable_user_claim(&settings.issuer)?;
         Some(format!(
             "directory {name} names users by preferred_username, which its provider can give to someone else, who \
              then has their roles; add it again with `--user-claim {claim}`, and grant the users' roles again"

@@ -34,7 +34,8 @@ impl Evictor {
         while self.running.try_join_next().is_some() {}
         let (state, now) = (controller.state(), controller.clock.now_ms());
         let updates = controller.observed().evictions.client_updates(&state);
-        self.recording.run((!updates.is_empty()).then_some(()), |()| {
+        let wanted = if updates.is_empty() { None } else { Some(()) };
+        self.recording.run(wanted, |()| {
             let (controller, updates) = (Arc::clone(controller), updates.clone());
             async move { commit(&controller, updates).await }
         });

@@ -109,7 +109,11 @@ fn due(
                     && now >= last.at_ms.saturating_add(RETRY_INTERVAL_MS)
             }
         };
-        is_due.then_some(((last.map(|last| last.at_ms), is_tested), node, name, storage))
+        if is_due {
+            Some(((last.map(|last| last.at_ms), is_tested), node, name, storage))
+        } else {
+            None
+        }
     });
     let (_, holder, name, storage) = waiting.min_by_key(|(rank, ..)| *rank)?;
     Some(subject(state, observed, holder, name, storage))

@@ -30,6 +30,10 @@ struct Feature {
 }
 
 impl Feature {
+    fn if_used(self, is_used: bool) -> Option<Self> {
+        if is_used { Some(self) } else { None }
+    }
+
     /// Fails if the cluster version is too low for this feature. The error cannot name the outdated controllers,
     /// because only the leader knows them.
     fn check(&self, cluster_version: u32) -> Result<(), Status> {
@@ -124,31 +128,30 @@ pub async fn check(cluster_version: u32, request: &mut Request<Body>) -> Result<
             let v1::ProvisionRequest { vm, edit, new_disks, encrypt, .. } =
                 Message::decode(it).ok()?;
             let encrypts = encrypt || new_disks.iter().any(|disk| disk.encrypt);
-            of_new_vm(&vm?).or_else(|| of_edit(&edit?)).or(encrypts.then_some(ENCRYPTION))
+            of_new_vm(&vm?).or_else(|| of_edit(&edit?)).or(ENCRYPTION.if_used(encrypts))
         },
         "/bellwether.v1.Machines/MoveDisk" => {
-            |it| v1::MoveDiskRequest::decode(it).ok()?.encrypt.then_some(ENCRYPTION)
+            |it| ENCRYPTION.if_used(v1::MoveDiskRequest::decode(it).ok()?.encrypt)
         }
         "/bellwether.v1.Storages/CreateDisk" => {
-            |it| v1::NewDisk::decode(it).ok()?.encrypt.then_some(ENCRYPTION)
+            |it| ENCRYPTION.if_used(v1::NewDisk::decode(it).ok()?.encrypt)
         }
-        "/bellwether.v1.ConfigurationBackups/CreateRecoveryKey" => |it| {
-            (!v1::CreateRecoveryKeyRequest::decode(it).ok()?.key.is_empty()).then_some(ENCRYPTION)
-        },
+        "/bellwether.v1.ConfigurationBackups/CreateRecoveryKey" => {
+            |it| ENCRYPTION.if_used(!v1::CreateRecoveryKeyRequest::decode(it).ok()?.key.is_empty())
+        }
         "/bellwether.v1.Backups/AddRepository" => |it| {
-            (v1::AddRepositoryRequest::decode(it).ok()?.location?.lock_s > 0)
-                .then_some(BACKUP_RECOVERY)
+            BACKUP_RECOVERY.if_used(v1::AddRepositoryRequest::decode(it).ok()?.location?.lock_s > 0)
         },
         "/bellwether.v1.Backups/SetBackupPolicy" => |it| {
             let v1::BackupPolicy { copy_to, test_schedule, .. } = Message::decode(it).ok()?;
-            (!copy_to.is_empty() || !test_schedule.is_empty()).then_some(BACKUP_RECOVERY)
+            BACKUP_RECOVERY.if_used(!copy_to.is_empty() || !test_schedule.is_empty())
         },
         "/bellwether.v1.Sites/InviteSite" => |it| {
-            v1::InviteSiteRequest::decode(it).ok()?.only_mapped_networks.then_some(MAPPED_NETWORKS)
+            MAPPED_NETWORKS.if_used(v1::InviteSiteRequest::decode(it).ok()?.only_mapped_networks)
         },
-        "/bellwether.v1.Sites/PairSite" => |it| {
-            v1::PairSiteRequest::decode(it).ok()?.only_mapped_networks.then_some(MAPPED_NETWORKS)
-        },
+        "/bellwether.v1.Sites/PairSite" => {
+            |it| MAPPED_NETWORKS.if_used(v1::PairSiteRequest::decode(it).ok()?.only_mapped_networks)
+        }
         "/bellwether.v1.Replications/EnableReplication" => {
             |it| of_replication(v1::EnableReplicationRequest::decode(it).ok()?.settings?)
         }
@@ -157,7 +160,7 @@ pub async fn check(cluster_version: u32, request: &mut Request<Body>) -> Result<
         }
         "/bellwether.v1.Notifications/SetNotification" => |it| {
             let headers = v1::Notification::decode(it).ok()?.webhook?.headers;
-            (!headers.is_empty()).then_some(WEBHOOK_HEADERS)
+            WEBHOOK_HEADERS.if_used(!headers.is_empty())
         },
         _ => return Ok(()),
     };
@@ -170,17 +173,20 @@ pub async fn check(cluster_version: u32, request: &mut Request<Body>) -> Result<
 
 fn of_edit(edit: &v1::EditVmRequest) -> Option<Feature> {
     let is_fault_tolerant = !matches!(edit.fault_tolerance(), "" | "off");
-    edit.monitor.as_ref().map(|_| REVISIONS).or(is_fault_tolerant.then_some(FAULT_TOLERANCE))
+    if edit.monitor.is_some() {
+        return Some(REVISIONS);
+    }
+    FAULT_TOLERANCE.if_used(is_fault_tolerant)
 }
 
 fn of_new_vm(request: &v1::CreateVmRequest) -> Option<Feature> {
     let named = request.spec.as_ref().and_then(|spec| of_settings(&spec.settings));
-    named.or(request.needs_revisions().then_some(REVISIONS))
+    named.or(REVISIONS.if_used(request.needs_revisions()))
 }
 
 fn of_set_vm(message: &[u8]) -> Option<Feature> {
     let hardware = v1::SetVmRequest::decode(message).ok()?.hardware?;
-    of_settings(&hardware.settings).or(hardware.needs_revisions().then_some(REVISIONS))
+    of_settings(&hardware.settings).or(REVISIONS.if_used(hardware.needs_revisions()))
 }
 
 /// Release 0.3 drops a map of settings. Later releases refuse the names that they do not know.
@@ -191,7 +197,7 @@ fn of_settings(settings: &BTreeMap<String, String>) -> Option<Feature> {
 }
 
 fn of_replication(settings: v1::ReplicationSettings) -> Option<Feature> {
-    (settings.require_backups == Some(false)).then_some(OPTIONAL_BACKUPS)
+    OPTIONAL_BACKUPS.if_used(settings.require_backups == Some(false))
 }
 
 fn of_new_network(message: &[u8]) -> Option<Feature> {
@@ -199,7 +205,7 @@ fn of_new_network(message: &[u8]) -> Option<Feature> {
     if request.filter_addresses {
         return Some(ADDRESS_FILTER);
     }
-    (!request.firewall.is_empty()).then_some(FIREWALL)
+    FIREWALL.if_used(!request.firewall.is_empty())
 }
 
 /// Returns the newer feature that an upload needs, if any. The format `auto` is the default over REST, so it must not
@@ -208,7 +214,7 @@ fn of_new_network(message: &[u8]) -> Option<Feature> {
 fn of_upload(message: &[u8]) -> Option<Feature> {
     let header = v1::UploadFrame::decode(message).ok()?.header?;
     if matches!(header.format.as_str(), "" | "raw" | "auto") && header.checksum.is_empty() {
-        (header.offset != 0).then_some(RESUMPTION)
+        RESUMPTION.if_used(header.offset != 0)
     } else {
         Some(CONVERSION)
     }

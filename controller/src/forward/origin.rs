@@ -40,7 +40,8 @@ pub fn establish(controller: &Controller, request: &mut Request<Body>) -> Result
     let [on_behalf_of, certificate, address] =
         [ON_BEHALF_OF, CERTIFICATE, CLIENT_ADDRESS].map(|name| request.headers_mut().remove(name));
     let web = request.extensions().get::<WebClient>().map(|client| client.address);
-    let mut info = request.extensions_mut().remove::<ConnectInfo>().filter(|_| web.is_none());
+    let connection = request.extensions_mut().remove::<ConnectInfo>();
+    let mut info = if web.is_none() { connection } else { None };
     let peer = web.or(info.as_ref().map(|info| info.remote_addr.ip()));
     let mut client = peer.ok_or_else(|| Status::internal("the request has no peer"))?;
     if let Some(named) = &on_behalf_of {

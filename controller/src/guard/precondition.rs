@@ -44,7 +44,10 @@ pub fn of(headers: &HeaderMap) -> Result<Option<String>, Status> {
     let values = headers.get_all(http::header::IF_MATCH).iter().map(|value| value.to_str());
     let values = values.collect::<Result<Vec<_>, _>>();
     let values = values.map_err(|_| Status::invalid_argument("If-Match must be an ETag or *"))?;
-    Ok((!values.is_empty()).then(|| values.join(", ")))
+    if values.is_empty() {
+        return Ok(None);
+    }
+    Ok(Some(values.join(", ")))
 }
 
 /// Checks the `If-Match` condition, and returns the resource's lock, to be held during the change.

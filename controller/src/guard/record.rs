@@ -201,7 +201,8 @@ impl Started {
         let key = self.claim.as_ref().and_then(|claim| match outcome {
             _ if is_not_started(status) => Some(claim.freed()),
             UNKNOWN => None,
-            DONE => Some(claim.succeeded(reply.filter(|_| !self.call.operation.secret_reply))),
+            DONE if self.call.operation.secret_reply => Some(claim.succeeded(None)),
+            DONE => Some(claim.succeeded(reply)),
             _ => Some(claim.failed(status)),
         });
         Some((entry, key))

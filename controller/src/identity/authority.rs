@@ -106,7 +106,8 @@ impl IdentityApi {
         let (old, files) = (request.certificate, self.controller.files());
         let is_own = matches!(&caller.credential,
             Credential::Certificate(own) if serial_of(&old).is_ok_and(|serial| serial == own.serial));
-        let issuer = files.trusted().signer_of(&old).filter(|_| is_own).ok_or_else(|| {
+        let issuer = if is_own { files.trusted().signer_of(&old) } else { None };
+        let issuer = issuer.ok_or_else(|| {
             Error::refused(
                 "only the administrator certificate of this connection can be renewed; see \
                  `bellwether-controller renew --help` for others",
@@ -115,7 +116,10 @@ impl IdentityApi {
         // An administrator's client trusts only one CA. So issue the certificate from the new CA only once all
         // controllers present certificates from that CA.
         let successor = files.trusted().signer(self.controller.ca_pin());
-        let signer = successor.as_ref().filter(|_| self.has_rotated()).unwrap_or(&issuer);
+        let signer = match &successor {
+            Some(successor) if self.has_rotated() => successor,
+            _ => &issuer,
+        };
         let is_due = is_renewal_due(&old, signer.certificate_pem(), SystemTime::now());
         if !is_due && signer.pin() == issuer.pin() {
             return Ok(v1::RenewedCertificate::default());

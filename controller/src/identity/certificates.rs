@@ -23,7 +23,10 @@ use crate::identity::Logins;
 fn first_use(state: &State, certificate: &Certificate) -> Option<AuthChange> {
     let Certificate { name, serial, not_before_ms, not_after_ms } = certificate;
     let is_new = !serial.is_empty() && !state.auth.certificates.contains_key(serial);
-    (is_new && state.version >= version::ACCESS).then(|| AuthChange::NoteCertificate {
+    if !is_new || state.version < version::ACCESS {
+        return None;
+    }
+    Some(AuthChange::NoteCertificate {
         serial: serial.clone(),
         certificate: AdminCertificate {
             name: name.clone(),

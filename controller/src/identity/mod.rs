@@ -134,6 +134,12 @@ pub async fn expire_credentials(controller: Arc<Controller>) {
 fn due_changes(state: &State, now_ms: u64) -> Vec<AuthChange> {
     let announces = state.version >= version::READINESS
         && state.auth.tokens.values().any(|token| token.needs_expiry_event(now_ms));
-    let expire = state.auth.has_expired(now_ms).then_some(AuthChange::Expire);
-    expire.into_iter().chain(announces.then_some(AuthChange::AnnounceExpiry)).collect()
+    let mut changes = Vec::new();
+    if state.auth.has_expired(now_ms) {
+        changes.push(AuthChange::Expire);
+    }
+    if announces {
+        changes.push(AuthChange::AnnounceExpiry);
+    }
+    changes
 }

@@ -132,7 +132,8 @@ pub async fn create_join_token(
     request: v1::CreateJoinTokenRequest,
 ) -> Result<v1::CreateJoinTokenReply, Error> {
     let for_host = request.role == "host";
-    let role = MemberRole::from_word(&request.role).or(for_host.then_some(MemberRole::Agent));
+    let role =
+        if for_host { Some(MemberRole::Agent) } else { MemberRole::from_word(&request.role) };
     let Some(role) = role else {
         return Err(Error::invalid(format!(
             "`{}` is not a role that can join; give controller or agent, or host for both",

@@ -130,7 +130,7 @@ impl Censor<'_> {
     }
 
     pub fn event(&self, event: v1::Event) -> v1::Event {
-        let stored = self.state.find_event(event.seq).filter(|_| !self.scope.sees(""));
+        let stored = if self.scope.sees("") { None } else { self.state.find_event(event.seq) };
         let text = stored.and_then(|it| it.summary.as_ref()).unwrap_or(&event.text);
         let text = self.text(text, &event.vm);
         let node = if self.scope.sees_nodes() { event.node } else { String::new() };

@@ -69,7 +69,8 @@ impl Scope {
         request: &[u8],
     ) -> Result<(), Error> {
         if self.is_delegated() {
-            match target(operation).filter(|_| operation.pooled) {
+            let pooled_target = if operation.pooled { target(operation) } else { None };
+            match pooled_target {
                 Some(Target::Vm) => _ = self.find_vm(state, &read::<v1::VmRequest>(request)?.vm)?,
                 Some(Target::Task) => {
                     _ = self.find_task(state, read::<v1::TaskRequest>(request)?.id)?;

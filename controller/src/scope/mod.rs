@@ -139,8 +139,10 @@ impl Scope {
     }
 
     pub fn find_pool<'a>(&self, state: &'a State, name: &str) -> Result<&'a Pool, Error> {
-        let pool = state.pools.all.get(name).filter(|_| self.sees(name));
-        pool.ok_or_else(|| refusal(no_pool(name)))
+        match state.pools.all.get(name) {
+            Some(pool) if self.sees(name) => Ok(pool),
+            _ => Err(refusal(no_pool(name))),
+        }
     }
 
     /// Chooses the pool of a new VM or disk. If none is given, a caller with cluster-wide rights gets no pool. Any

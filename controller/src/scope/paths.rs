@@ -42,5 +42,5 @@ fn path_at<'a>(before: &str, rest: &'a str) -> Option<&'a str> {
     let path = rest[..first.len() + others.map(str::len).sum::<usize>()].trim_end();
     let path = path.trim_end_matches(|it| AFTER_PATH.contains(&it) || QUOTES.contains(&it));
     // Require a letter, because text such as `/24` is a subnet's prefix length and not a path.
-    path.contains(char::is_alphabetic).then_some(path)
+    if path.contains(char::is_alphabetic) { Some(path) } else { None }
 }

@@ -122,8 +122,10 @@ impl Scope {
             }
             self.check_format(disk)?;
         }
-        let kernel = new.kernel.as_ref().filter(|_| old.is_none_or(|it| it.kernel != new.kernel));
-        let initrd = new.initrd.as_ref().filter(|_| old.is_none_or(|it| it.initrd != new.initrd));
+        let keeps_kernel = old.is_some_and(|it| it.kernel == new.kernel);
+        let kernel = if keeps_kernel { None } else { new.kernel.as_ref() };
+        let keeps_initrd = old.is_some_and(|it| it.initrd == new.initrd);
+        let initrd = if keeps_initrd { None } else { new.initrd.as_ref() };
         let mut boot_files = kernel.into_iter().chain(initrd);
         let foreign = boot_files.find(|path| !state.volume_at(path).is_some_and(is_image));
         foreign.map_or(Ok(()), |path| Err(not_managed(path, "an image")))
@@ -211,9 +213,10 @@ impl Scope {
                 ));
             }
             let name = std::mem::take(&mut nic.network);
-            let network = state.catalog.networks.get(&name);
-            let network = network.filter(|_| self.sees_network(state, &name));
-            let network = network.ok_or_else(|| missing("network", &name))?;
+            let network = match state.catalog.networks.get(&name) {
+                Some(network) if self.sees_network(state, &name) => network,
+                _ => return Err(missing("network", &name)),
+            };
             (nic.bridge, nic.vlan) = (network.bridge.clone(), network.vlan.into());
         }
         Ok(())

@@ -136,8 +136,8 @@ fn plan_appliance(
                 .into(),
         );
     }
-    let buses =
-        std::iter::repeat_n(devices.disk_bus, disk_count).chain(has_cd.then_some(DiskBus::Cdrom));
+    let cd_bus = if has_cd { Some(DiskBus::Cdrom) } else { None };
+    let buses = std::iter::repeat_n(devices.disk_bus, disk_count).chain(cd_bus);
     let disk = |bus: DiskBus| v1::Disk {
         bus: bus.to_string(),
         read_only: bus == DiskBus::Cdrom,
@@ -239,9 +239,8 @@ impl Import<'_> {
         let whole = task.retry_while_locked(convert).await?;
         let whole = v1::Appliance { disk_count, ..whole };
         let Plan { mut vm, extras, has_cd, warnings, .. } = plan(whole)?;
-        for (disk, target) in
-            vm.spec.disks.iter_mut().zip(targets.iter().chain(cd.iter().filter(|_| has_cd)))
-        {
+        let used_cd = if has_cd { cd.as_ref() } else { None };
+        for (disk, target) in vm.spec.disks.iter_mut().zip(targets.iter().chain(used_cd)) {
             self.finish(new, target).await?;
             disk.path = target.file.path.clone().into();
         }

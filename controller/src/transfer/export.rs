@@ -118,10 +118,12 @@ async fn make_room(controller: &Controller, pool: &str) -> Result<(), Error> {
         .map(|(path, it)| (it.state != VolumeState::Ready, order(it), path.clone()))
         .collect();
     kept.sort();
-    match kept.first().filter(|_| kept.len() >= PER_POOL_MAX) {
-        None => Ok(()),
+    if kept.len() < PER_POOL_MAX {
+        return Ok(());
+    }
+    match kept.first() {
         Some((false, _, path)) => files::delete_volume(controller, path).await,
-        Some(_) => Err(Error::exhausted(format!(
+        _ => Err(Error::exhausted(format!(
             "pool {pool} has {PER_POOL_MAX} exports under way; wait for one, see `bell task list`"
         ))),
     }

@@ -110,7 +110,7 @@ async fn make_clone(
     if is_off {
         controller.state().check_unchanged(first).map_err(refusal)?;
     }
-    let copied = is_off.then(|| at_rest(&source)).transpose()?;
+    let copied = if is_off { Some(at_rest(&source)?) } else { None };
     let name = format!("clone-{}", task.suffix());
     task.begin(Begin {
         subject: format!("clone of VM {} as {}", source.spec.name, clone.spec.name),

@@ -284,7 +284,8 @@ fn select(
         }
         let path = disk.path.display().to_string();
         let is_kept = !*encrypt || is_encrypted(&path);
-        match why_immovable(disk).filter(|_| *all) {
+        let why_skipped = if *all { why_immovable(disk) } else { None };
+        match why_skipped {
             _ if is_kept && stays => notes.push(format!("disk {path} is already encrypted")),
             _ if is_kept && root.as_ref().is_some_and(|root| disk.path.starts_with(root)) => {
                 notes.push(format!("disk {path} is already on storage {storage}"));

@@ -58,7 +58,7 @@ pub fn cpu_share(vm: &Vm) -> v1::CpuShare {
 pub fn generation_id(state: &State, vm: &Vm) -> Option<Vec<u8>> {
     let seed = vm.profile.generation_seed.to_le_bytes();
     let hash = Sha256::new().chain_update(vm.id.to_string()).chain_update(seed).finalize();
-    (state.version >= version::GUESTS).then(|| hash[..16].to_vec())
+    if state.version >= version::GUESTS { Some(hash[..16].to_vec()) } else { None }
 }
 
 async fn try_sync(controller: &Controller, node: NodeId, only: Option<VmId>) {
@@ -116,7 +116,7 @@ fn too_small(state: &State, answers: &BTreeMap<String, v1::GuestInfo>) -> Vec<Vm
     let check = |(id, info): (&String, &v1::GuestInfo)| {
         let (vm, has) = (state.vms.get(&id.parse().ok()?)?, info.machine?);
         let is_small = has.vcpus < vm.spec.vcpus || has.memory_mib < vm.spec.memory_mib;
-        (is_small && state.blocking_task(vm).is_none()).then(|| vm.clone())
+        if is_small && state.blocking_task(vm).is_none() { Some(vm.clone()) } else { None }
     };
     answers.iter().filter_map(check).collect()
 }
@@ -130,17 +130,28 @@ fn application_change(vm: &Vm, epoch: Epoch, info: &v1::GuestInfo) -> Option<Pro
         _ => &info.application_detail,
     };
     let is_new = info.application != "starting" && vm.profile.application != Some(verdict);
-    is_new.then(|| ProfileChange::NoteApplication { verdict, detail: shorten(detail, 200) })
+    if is_new {
+        Some(ProfileChange::NoteApplication { verdict, detail: shorten(detail, 200) })
+    } else {
+        None
+    }
 }
 
 fn machine_change(vm: &Vm, epoch: Epoch, info: &v1::GuestInfo) -> Option<ProfileChange> {
-    let (has, ext) =
-        (info.machine.filter(|_| vm.task.is_none() && vm.spec.is_revised())?, &vm.spec.ext);
+    if vm.task.is_some() || !vm.spec.is_revised() {
+        return None;
+    }
+    let has = info.machine?;
+    let ext = &vm.spec.ext;
     let keeps_firmware = has.keeps_firmware || ext.keeps_firmware;
     let clock_offset_minutes = has.clock_offset_minutes.unwrap_or(ext.clock_offset_minutes);
     let is_new =
         (keeps_firmware, clock_offset_minutes) != (ext.keeps_firmware, ext.clock_offset_minutes);
-    is_new.then_some(ProfileChange::NoteMachine { epoch, keeps_firmware, clock_offset_minutes })
+    if is_new {
+        Some(ProfileChange::NoteMachine { epoch, keeps_firmware, clock_offset_minutes })
+    } else {
+        None
+    }
 }
 
 type Asked = (VmId, Epoch, v1::GuestSettings, v1::CpuShare);
@@ -187,7 +198,7 @@ fn note(
         let is_current =
             vm.profile.monitor.as_ref().is_some_and(|it| Some(&*it.command) == command);
         let reported = [
-            application_change(vm, *epoch, &info).filter(|_| is_current),
+            if is_current { application_change(vm, *epoch, &info) } else { None },
             machine_change(vm, *epoch, &info),
         ];
         changes.extend(

@@ -26,7 +26,7 @@ pub fn changes(wanted: v1::HardwareChanges) -> Result<Vec<HardwareChange>, Error
         )));
     }
     let pc = pc_changes(&wanted)?;
-    let path = |text: String| (!text.is_empty()).then(|| PathBuf::from(text));
+    let path = |text: String| if text.is_empty() { None } else { Some(PathBuf::from(text)) };
     let devices = [
         each(wanted.remove_disks, |disk| Ok(To::RemoveDisk(disk.into())))?,
         each(wanted.set_disks, |disk| Ok(To::SetDisk(DiskSpec::try_from(disk)?)))?,
@@ -69,15 +69,15 @@ fn pc_changes(wanted: &v1::HardwareChanges) -> Result<[Option<HardwareChange>; 9
             boot_order: wanted.boot_order.clone().unwrap_or_default().devices,
             ..Default::default()
         })?;
-    let machine = (!wanted.machine.is_empty()).then_some(machine);
+    let machine = if wanted.machine.is_empty() { None } else { Some(machine) };
     let revision = machine_revision(wanted.machine_revision)?;
     Ok([
         machine.map(To::Machine),
         revision.map(To::Revision),
         wanted.secure_boot.map(To::SecureBoot),
-        wanted.update_firmware.then_some(To::UpdateFirmware),
-        (!wanted.firmware.is_empty()).then_some(To::Firmware(firmware)),
-        (!wanted.display.is_empty()).then_some(To::Display(display)),
+        if wanted.update_firmware { Some(To::UpdateFirmware) } else { None },
+        if wanted.firmware.is_empty() { None } else { Some(To::Firmware(firmware)) },
+        if wanted.display.is_empty() { None } else { Some(To::Display(display)) },
         wanted.tpm.map(To::Tpm),
         wanted.hyperv.map(To::Hyperv),
         wanted.boot_order.as_ref().map(|_| To::BootOrder(boot_order)),

@@ -146,7 +146,9 @@ pub async fn inspect(
     before: Option<&Spec>,
 ) -> Result<(), Error> {
     let mut problems = problems_of(controller, spec).await;
-    if let Some(before) = before.filter(|_| !problems.is_empty()) {
+    if let Some(before) = before
+        && !problems.is_empty()
+    {
         let known = problems_of(controller, before).await;
         problems.retain(|problem| !known.contains(problem));
     }
@@ -267,7 +269,10 @@ pub(super) async fn task_change(
 
 /// Resolves the node that a request names. An empty name gives `None`, which lets the planner choose.
 pub fn named_node(controller: &Controller, name: &str) -> Result<Option<NodeId>, Error> {
-    (!name.is_empty()).then(|| find_node(controller, name).map(|node| node.id)).transpose()
+    if name.is_empty() {
+        return Ok(None);
+    }
+    Ok(Some(find_node(controller, name)?.id))
 }
 
 async fn commit_task(

@@ -117,7 +117,8 @@ fn page_of(
     // the top of the heap.
     let (mut first, mut total) = (BinaryHeap::<(String, VmId)>::new(), 0);
     scan(controller, scope, |state, chunk| {
-        let known = filter.search.may_be_address.then(|| controller.inventory.lock());
+        let known =
+            if filter.search.may_be_address { Some(controller.inventory.lock()) } else { None };
         for vm in chunk.iter().filter(|vm| filter.matches(state, &reports, known.as_deref(), vm)) {
             total += 1;
             let name = vm.spec.name.as_str();
@@ -134,7 +135,7 @@ fn page_of(
     let has_more = first.len() > size;
     let mut page = first.into_sorted_vec();
     page.truncate(size);
-    let last = page.last().filter(|_| has_more).map(|(name, _)| name.clone());
+    let last = if has_more { page.last().map(|(name, _)| name.clone()) } else { None };
     v1::FindVmsReply {
         vms: describe_each(controller, scope, page.into_iter().map(|(_, id)| id)),
         next_page_token: last.unwrap_or_default(),

@@ -21,7 +21,7 @@ pub fn completed(mut message: v1::VmSpec, os: &str, newest: Revision) -> Result<
             excerpt(os)
         ))
     };
-    let os = (!os.is_empty()).then(|| Os::from_word(os).ok_or_else(unknown)).transpose()?;
+    let os = if os.is_empty() { None } else { Some(Os::from_word(os).ok_or_else(unknown)?) };
     if let Some(os) = os {
         let hardware =
             v1::Hardware { secure_boot: os.has_secure_boot(), ..(&os.hardware()).into() };

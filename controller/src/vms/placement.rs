@@ -134,10 +134,11 @@ fn network(text: &str) -> Result<Option<Cidr>, Error> {
     if text == NO_NETWORK {
         return Ok(None);
     }
-    text.parse().ok().filter(|_| text.contains('/')).map(Some).ok_or_else(|| {
-        Error::invalid(format!(
+    match text.parse() {
+        Ok(subnet) if text.contains('/') => Ok(Some(subnet)),
+        _ => Err(Error::invalid(format!(
             "`{}` is not a migration network; give a subnet such as 10.1.0.0/24, or {NO_NETWORK}",
             excerpt(text)
-        ))
-    })
+        ))),
+    }
 }

@@ -190,7 +190,7 @@ async fn provision(
     };
     let mut new = NewVolumes::of_task(task);
     let done = v1::WorkProgress { vm_id: vm.id.to_string(), notes, ..Default::default() };
-    new.on_demand = is_instant.then(Default::default);
+    new.on_demand = if is_instant { Some(Default::default()) } else { None };
     let written = async {
         for (place, mut disk) in places.into_iter().zip(new_disks) {
             if disk.name.is_empty() {

@@ -90,7 +90,11 @@ async fn change_vm(
     let id = vm.id;
     let runs = vm.place.runner().is_some();
     let plugs = runs && hardware.iter().any(|change| change.is_pluggable(&vm));
-    let plug = plugs.then_some(TaskRequest { vm: id, kind: TaskKind::Plug, node: None, by });
+    let plug = if plugs {
+        Some(TaskRequest { vm: id, kind: TaskKind::Plug, node: None, by })
+    } else {
+        None
+    };
     let change = match (affinity.filter(|groups| *groups != vm.profile.affinity), plug) {
         (Some(affinity), plug) => Change::Placement(PlacementChange::Reconfigure {
             vm: id,
@@ -154,8 +158,8 @@ fn hardware_changes(
         if path.is_some() || !has_drive_for(&next.spec, is_second) {
             super::drives::check_drive(&machine, is_second)?;
         }
-        let other = cd_in(&vm.spec, !is_second).filter(|_| vm.place.runner().is_some());
-        if other.is_some_and(|cd| Some(cd.path) == path) {
+        let other = cd_in(&vm.spec, !is_second);
+        if vm.place.runner().is_some() && other.is_some_and(|cd| Some(cd.path) == path) {
             return Err(Error::refused(
                 "that CD is in the other drive; eject it first with `bell vm cdrom eject`",
             ));

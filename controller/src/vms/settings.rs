@@ -58,7 +58,11 @@ pub async fn get_vm_settings(
     let edit = v1::EditVmRequest {
         set_tags: shown.tags,
         monitor: shown.monitor,
-        fault_tolerance: vm.profile.fault_tolerance.is_on().then_some(shown.fault_tolerance),
+        fault_tolerance: if vm.profile.fault_tolerance.is_on() {
+            Some(shown.fault_tolerance)
+        } else {
+            None
+        },
         description: Some(shown.description),
         set_values: shown.values,
         heartbeat_restart_s: Some(shown.heartbeat_restart_s),

@@ -22,7 +22,8 @@ serve_scoped! {
 
 /// Parses the setting. An empty word means off.
 fn setting(word: &str) -> Result<FaultTolerance, Error> {
-    let parsed = FaultTolerance::from_word(word).or(word.is_empty().then_some(FaultTolerance::Off));
+    let parsed =
+        if word.is_empty() { Some(FaultTolerance::Off) } else { FaultTolerance::from_word(word) };
     parsed.ok_or_else(|| {
         let word = bellwether_types::text::shorten(word, 40);
         Error::invalid(format!("fault_tolerance is `{word}`; use off, slow-down or drop"))
@@ -32,12 +33,12 @@ fn setting(word: &str) -> Result<FaultTolerance, Error> {
 /// Parses a new setting, and checks that the VM can have it. `None` if it is off and stays off.
 pub fn checked_setting(vm: &Vm, word: &str) -> Result<Option<FaultTolerance>, Error> {
     let new = setting(word)?;
-    match standby::obstacle(vm).filter(|_| new.is_on()) {
-        Some(why) => {
-            Err(Error::refused(format!("VM {} cannot have a standby: {why}", vm.spec.name)))
-        }
-        None => Ok((new.is_on() || vm.profile.fault_tolerance.is_on()).then_some(new)),
+    if new.is_on()
+        && let Some(why) = standby::obstacle(vm)
+    {
+        return Err(Error::refused(format!("VM {} cannot have a standby: {why}", vm.spec.name)));
     }
+    if new.is_on() || vm.profile.fault_tolerance.is_on() { Ok(Some(new)) } else { Ok(None) }
 }
 
 /// Why a standby that is in sync would not take over if the VM's host were lost. A takeover is a failover, so it needs
@@ -93,7 +94,7 @@ async fn plan_standby(
         // The primary measures its link all the time, and refuses a sample.
         Condition::Ready(node, report) => (
             Ok((node, "it is there already".into())),
-            (report.latency_us > 0).then_some(report.bytes_per_s),
+            if report.latency_us > 0 { Some(report.bytes_per_s) } else { None },
         ),
         _ => {
             let choice = standby::choose(&state, &vm).map(|it| (it.node, it.to_string()));

@@ -34,7 +34,7 @@ const CLEANUP_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Why no test can run now, if the cluster is shut down.
 pub fn shut_down(state: &State) -> Option<String> {
-    state.is_shut_down().then(|| "the cluster is shut down".to_owned())
+    if state.is_shut_down() { Some("the cluster is shut down".to_owned()) } else { None }
 }
 
 /// Why the VM is out of reach, if its node does not answer.

@@ -460,7 +460,8 @@ impl Restoring {
 
     /// The paths of the images that are still needed.
     pub(crate) fn images(&self) -> impl Iterator<Item = &Path> {
-        self.files.values().filter(|_| self.is_from_image()).map(Path::new)
+        let images = if self.is_from_image() { Some(self.files.values()) } else { None };
+        images.into_iter().flatten().map(Path::new)
     }
 
     /// Whether `disks` contains, as a writable disk, every disk that is being filled.

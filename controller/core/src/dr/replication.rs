@@ -98,7 +98,7 @@ impl Replication {
         let base_tokens = self.base_tokens.clone();
         // `vms` tells the other site which VMs have finished joining the group. It is left empty for a single VM,
         // because only a group can have had VMs added.
-        let vms = self.joined().filter(|_| self.vms.len() > 1).collect();
+        let vms = if self.vms.len() > 1 { self.joined().collect() } else { Default::default() };
         PeerView { generation, by_attempt, base_tokens, refused_attempt, refusal, vms }
     }
 

@@ -115,7 +115,8 @@ impl Witness {
         now: u64,
     ) {
         let before = self.own.get(&from).and_then(|own| own.well_since);
-        let well_since = (report.silent_ms < RECOVERED_AGE_MS).then(|| before.unwrap_or(now));
+        let well_since =
+            if report.silent_ms < RECOVERED_AGE_MS { Some(before.unwrap_or(now)) } else { None };
         self.own.insert(from, OwnReport { report, well_since });
         // The sender is reachable again, so forget what other nodes have read of its heartbeat. Readings from one
         // outage say nothing about the next.
@@ -139,8 +140,11 @@ impl Witness {
         let progress =
             self.others.get(&node).filter(|progress| progress.last.boot_id == boot_id)?;
         let advances = progress.advances >= ADVANCES_MIN;
-        (advances && now.saturating_sub(progress.advanced_at) < STOPPED_MS)
-            .then_some(&progress.last)
+        if advances && now.saturating_sub(progress.advanced_at) < STOPPED_MS {
+            Some(&progress.last)
+        } else {
+            None
+        }
     }
 
     fn is_without(&self, node: &Node, for_ms: u64) -> bool {

@@ -104,14 +104,15 @@ impl LeaderTiming {
 /// not reset, and keeps writing its heartbeat.
 fn contradiction(state: &State, observed: &Observed, old: &Runner, now: u64) -> Option<String> {
     let beat = observed.witness.beat_of(old.node, old.boot_id, now)?;
-    (beat.leased_running > 0).then(|| {
-        format!(
-            "its storage heartbeat is active and reports that {} of its VMs under the lease arbiter are still \
-             running: check {} immediately",
-            beat.leased_running,
-            state.node_name(old.node)
-        )
-    })
+    if beat.leased_running == 0 {
+        return None;
+    }
+    Some(format!(
+        "its storage heartbeat is active and reports that {} of its VMs under the lease arbiter are still \
+         running: check {} immediately",
+        beat.leased_running,
+        state.node_name(old.node)
+    ))
 }
 
 /// The watchdog promise of the boot in which the runner ran.

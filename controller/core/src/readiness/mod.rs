@@ -186,6 +186,6 @@ impl State {
         });
         let removals = obsolete.map(|(vm, node)| Finding { vm, node, problem: None });
         let findings = Vec::from_iter(removals.take(BATCH_MAX));
-        (!findings.is_empty()).then_some(ReadinessChange::NoteFindings { findings })
+        if findings.is_empty() { None } else { Some(ReadinessChange::NoteFindings { findings }) }
     }
 }

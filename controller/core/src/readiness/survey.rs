@@ -162,8 +162,11 @@ impl Survey {
             });
             plan.tested_at = known.map_or(now, |(known, _)| known.tested_at);
             let is_tested = known.is_some_and(|(known, _)| known.to == plan.to);
-            let chosen = plan.to.as_ref().ok().map(|(node, _)| *node).filter(|_| !is_tested);
-            let failed = findings.get(vm).filter(|_| known.is_none());
+            let chosen = match &plan.to {
+                Ok((node, _)) if !is_tested => Some(*node),
+                _ => None,
+            };
+            let failed = if known.is_none() { findings.get(vm) } else { None };
             let failed = failed.into_iter().flat_map(|it| it.keys().copied()).filter(is_online);
             visit.probes.extend(failed.chain(chosen).map(|node| Probe { vm: *vm, node }));
         }
@@ -196,11 +199,11 @@ impl Survey {
                 ProbeResult::Unanswered(_) => return None,
             };
             let is_new = state.readiness.finding(vm, node) != problem.as_deref();
-            is_new.then_some(Finding { vm, node, problem })
+            if is_new { Some(Finding { vm, node, problem }) } else { None }
         });
         let findings = Vec::from_iter(updates.take(BATCH_MAX));
         let is_due = !findings.is_empty() && state.version >= version::READINESS;
-        is_due.then_some(ReadinessChange::NoteFindings { findings })
+        if is_due { Some(ReadinessChange::NoteFindings { findings }) } else { None }
     }
 
     /// Prepares a copy of the state for a forecast, in which a VM whose storage is full does not start.
@@ -377,7 +380,7 @@ pub(super) fn why_off(vm: &Vm) -> Option<&'static str> {
     if vm.spec.restart == RestartPolicy::Never {
         return Some("it is set never to restart");
     }
-    (vm.desired != Desired::Running).then_some("it is not running")
+    if vm.desired == Desired::Running { None } else { Some("it is not running") }
 }
 
 /// The reason why a VM could not fail over to any node, if there is one. This check is cheap, so it is repeated for
@@ -405,7 +408,10 @@ pub fn obstacle(state: &State, vm: &Vm, runner: &Runner, host: Host, now: u64) -
             quorum.voters
         ));
     }
-    let limit = vm.rules.restart_limit.filter(|_| !vm.has_restarts_left(now))?;
+    if vm.has_restarts_left(now) {
+        return None;
+    }
+    let limit = vm.rules.restart_limit?;
     Some(format!("it has reached its restart limit of {} in {} s", limit.times, limit.period_s))
 }
 

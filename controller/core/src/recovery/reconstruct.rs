@@ -276,7 +276,11 @@ impl<'a> Evidence<'a> {
     fn judge_late(&self, vm: &Vm) -> Option<ReconstructedVm> {
         let (runner, _) = self.last_vmm()?;
         let place = Place::Revoked(runner.clone());
-        (vm.place == place).then(|| ReconstructedVm { place, epoch: vm.epoch, ..self.judge(vm) })
+        if vm.place == place {
+            Some(ReconstructedVm { place, epoch: vm.epoch, ..self.judge(vm) })
+        } else {
+            None
+        }
     }
 
     /// Reconstructs a VM that was created in the lost part of the log.
@@ -383,7 +387,7 @@ impl<'a> Evidence<'a> {
                 return Some((sealed(&file), Desired::Saved, note));
             }
         }
-        let file = recorded.filter(|_| matches!(vm.place, Place::Sealed { .. }))?;
+        let Place::Sealed { file, .. } = &vm.place else { return None };
         // Accept a missing file during a revert to a checkpoint: the checkpoint's state file appears at the recorded
         // path only once the disks are reverted.
         let is_there = exists(file) || vm.coming_back().is_some();
@@ -393,7 +397,11 @@ impl<'a> Evidence<'a> {
             None | Some(ClaimSeen::Unclaimed) => vm.placed.is_none(),
             Some(ClaimSeen::Damaged) => false,
         };
-        (is_there && is_unused).then(|| (sealed(file), saved_unless_running(vm), ""))
+        if is_there && is_unused {
+            Some((sealed(file), saved_unless_running(vm), ""))
+        } else {
+            None
+        }
     }
 
     /// The state file that the claim records from a handover. `None` if a VMM with a later epoch holds the claim and
@@ -404,7 +412,11 @@ impl<'a> Evidence<'a> {
         let may_resume = claim.is_locked
             && claim.by.epoch > handover.epoch
             && !self.survey.nodes.contains_key(&claim.by.node);
-        (!may_resume).then(|| state_file::handed_over(&cluster.storage, self.id, &handover))
+        if may_resume {
+            None
+        } else {
+            Some(state_file::handed_over(&cluster.storage, self.id, &handover))
+        }
     }
 
     fn by_last_runner(&self, vm: &Vm) -> Finding {
@@ -415,7 +427,7 @@ impl<'a> Evidence<'a> {
         };
         let had_claim = vm.placed.is_some() || recorded.is_some() && vm.task.is_none();
         let is_deleted = self.seen.is_none() && had_claim;
-        let claim = self.claim.filter(|_| self.was_claimed_since(vm));
+        let claim = if self.was_claimed_since(vm) { self.claim } else { None };
         let last = [recorded, claim.map(|it| &it.by)].into_iter().flatten();
         let Some(last) = last.max_by_key(|runner| runner.epoch) else {
             return match &vm.place {

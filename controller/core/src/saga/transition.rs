@@ -73,7 +73,7 @@ impl State {
         if task.kind == TaskKind::MoveDisk && !matches!(event, StepEvent::RunnerLost { .. }) {
             return self.advance_disk_move(at, task, vm, event);
         }
-        let reverted = vm.coming_back().filter(|_| event == StepEvent::BroughtBack);
+        let reverted = if event == StepEvent::BroughtBack { vm.coming_back() } else { None };
         let sizes = reverted.and_then(|it| Some(it.taken.as_ref()?.reverted_sizes()));
         let mut transition = Transition { state: self, at, task, vm };
         let is_to_stop = transition.is_to_stop();
@@ -88,7 +88,9 @@ impl State {
             self.vms.entry(vm.id).and_modify(|kept| kept.untouched = vm.untouched);
             return Ok(Outcome::Unchanged);
         }
-        if let Some(sizes) = sizes.filter(|_| vm.coming_back().is_none()) {
+        if let Some(sizes) = sizes
+            && vm.coming_back().is_none()
+        {
             self.finish_volumes(&sizes);
         }
         vm.changed_at = at;
@@ -98,7 +100,7 @@ impl State {
             vm.halted = None;
         }
         let gives_up = |old: &Vm| old.halted.is_none() && vm.halted.is_some();
-        let halted = self.vms.get(&vm.id).is_some_and(gives_up).then_some(vm.id);
+        let halted = if self.vms.get(&vm.id).is_some_and(gives_up) { Some(vm.id) } else { None };
         self.settle(at, task, vm, next);
         if let Some(vm) = halted {
             self.report_halt(at, vm, id);
@@ -117,8 +119,11 @@ impl State {
             Next::Step(step) => task.step = step,
             Next::Later(reason) => {
                 task.retry_at = at + backoff_ms(task.failures.max(1));
-                event =
-                    (vm.pending.as_ref() != Some(&reason)).then(|| (Level::Warn, reason.clone()));
+                event = if vm.pending.as_ref() == Some(&reason) {
+                    None
+                } else {
+                    Some((Level::Warn, reason.clone()))
+                };
                 task.say(at, &reason);
                 let wait = super::suspended::wait_of(self, &task, &vm);
                 vm.set_pending(self.version, wait, reason);

@@ -149,7 +149,9 @@ impl Page {
     fn finish(self, mut json: Vec<u8>, name: &str) -> Result<Bytes, ApiError> {
         json.extend(format!("\"{name}\":[").bytes());
         for (index, item) in self.items.into_iter().enumerate() {
-            json.extend((index > 0).then_some(b','));
+            if index > 0 {
+                json.push(b',');
+            }
             let item = DynamicMessage::decode(self.item.clone(), item)?;
             serde_json::to_writer(&mut json, &Json(&item)).map_err(internal)?;
         }

@@ -62,12 +62,13 @@ pub fn accept(
     let is_handshake = head.names(UPGRADE, "websocket")
         && head.header(SEC_WEBSOCKET_VERSION) == "13"
         && !key.is_empty();
-    let upgrade = upgrade.filter(|_| is_handshake);
-    let upgrade = upgrade
-        .ok_or_else(|| ApiError::new(ErrorCode::UpgradeRequired, "this path is a WebSocket"))?;
+    let upgrade = match upgrade {
+        Some(upgrade) if is_handshake => upgrade,
+        _ => return Err(ApiError::new(ErrorCode::UpgradeRequired, "this path is a WebSocket")),
+    };
     // Send the first request without waiting for the client: a console shows output before anything is typed, and in
     // RFB the server speaks first.
-    let first = (op.name() == "Console" || is_vnc(op)).then_some(from_url);
+    let first = if op.name() == "Console" || is_vnc(op) { Some(from_url) } else { None };
     tokio::spawn(async move {
         let _slot = slot;
         if let Ok(upgraded) = upgrade.await {

@@ -37,7 +37,8 @@ pub fn encode(changes: Vec<HardwareChange>) -> (Option<v1::HardwareChanges>, Vec
             }
         }
     }
-    ((it != v1::HardwareChanges::default()).then_some(it), others)
+    let changes = if it == v1::HardwareChanges::default() { None } else { Some(it) };
+    (changes, others)
 }
 
 /// Decodes and validates pending changes. The record may come from another site, which must not be able to name files

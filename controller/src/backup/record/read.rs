@@ -54,7 +54,9 @@ pub fn revive(
     }
     let Recorded { portable, mut notes } = read(state, &record, name)?;
     let own_tap = portable.spec.nics.iter().find(|nic| !nic.options.tap.is_empty());
-    if let Some(nic) = own_tap.filter(|_| nics == Nics::NewAddresses) {
+    if let Some(nic) = own_tap
+        && nics == Nics::NewAddresses
+    {
         return Err(Error::refused(format!(
             "the VM has a NIC on the tap device {}, which two VMs cannot share; {WITHOUT_NICS}",
             nic.options.tap
@@ -255,7 +257,7 @@ pub fn quarantine(record: &v1::BackedUpVm) -> Result<Option<Quarantine>, Error> 
     }
     let allow = record.quarantine_allow.iter().map(|it| parse(it, "an address of its quarantine"));
     let allow = allow.collect::<Result<_, _>>()?;
-    Ok(record.quarantined.then_some(Quarantine { allow }))
+    if record.quarantined { Ok(Some(Quarantine { allow })) } else { Ok(None) }
 }
 
 fn parse<T: FromStr>(text: &str, what: &str) -> Result<T, Error> {

@@ -67,7 +67,10 @@ impl Settings {
             state.volume_at(Path::new(path)).is_some_and(|it| it.kind == VolumeKind::Seed)
         };
         let seed = new.finished.keys().find(is_seed).cloned();
-        let Some(path) = seed.filter(|_| is_copy || has_other_nic) else { return Ok(None) };
+        let Some(path) = seed else { return Ok(None) };
+        if !is_copy && !has_other_nic {
+            return Ok(None);
+        }
         let files = cloud_init::identity(&controller.state(), vm, &v1::CloudInit::default())?;
         let (worker, file) = worker_for(controller, &path, Some(&vm.spec)).await?;
         fill_seed(new, Target { file, worker }, files, &path).await?;
@@ -153,8 +156,11 @@ pub(super) fn changed_addresses(controller: &Controller, asked: &Vm) -> Vec<Stri
     let note = |Attachment { mac, network, address }: &Attachment| {
         let (old, new) =
             ((*address)?, state.vms.get(&asked.id)?.profile.attachment(*mac)?.address?);
-        (old != new)
-            .then(|| format!("its address on network {network} is {new}, because {old} is taken"))
+        if old == new {
+            None
+        } else {
+            Some(format!("its address on network {network} is {new}, because {old} is taken"))
+        }
     };
     asked.profile.attachments.iter().filter_map(note).collect()
 }

@@ -166,7 +166,11 @@ impl Trial<'_> {
             if self.task.recall::<()>(RESTORED_STEP).is_some() {
                 return Some("the test VM was deleted".into());
             }
-            return mover::nodes(state).is_empty().then(|| "no node is online".to_owned());
+            return if mover::nodes(state).is_empty() {
+                Some("no node is online".to_owned())
+            } else {
+                None
+            };
         };
         let is_saved = matches!(vm.place, Place::Sealed { .. }) && vm.task.is_none();
         if is_saved || state.shutdown.parked.contains_key(&vm.id) {
@@ -187,10 +191,9 @@ impl Trial<'_> {
         let mut record =
             v1::BackedUpVm::decode(opened.specification.as_slice()).map_err(record::unreadable)?;
         let no_nics = !self.isolate(&mut record).await?;
-        notes.extend(
-            (no_nics && !record.networks.is_empty())
-                .then(|| "the VM had no NICs, because no node manages networks".into()),
-        );
+        if no_nics && !record.networks.is_empty() {
+            notes.push("the VM had no NICs, because no node manages networks".into());
+        }
         let request = v1::RestoreBackupRequest {
             name: self.name.clone(),
             no_nics,
@@ -366,8 +369,11 @@ impl Trial<'_> {
 
     async fn clean_up(&self) -> Result<(), Error> {
         let is_marked = self.task.controller.state().version >= TEST_VMS;
-        let also = (self.has_network() && !is_marked)
-            .then(|| format!(", and then `bell network delete {}`", self.name));
+        let also = if self.has_network() && !is_marked {
+            Some(format!(", and then `bell network delete {}`", self.name))
+        } else {
+            None
+        };
         let deleted = delete_test_vm(&self.task.controller, &self.own, self.id, self.task).await;
         deleted.map_err(|it| {
             Error::aborted(format!("{}{}", it.message(), also.unwrap_or_default()))

@@ -170,7 +170,8 @@ pub async fn list_backups(
         // An unreadable backup may belong to any VM.
         let is_any = vm.is_empty() || !backup.problem.is_empty();
         let is_listed = is_any || named.includes(&state, &vm, &backup);
-        std::future::ready(Ok(is_listed.then_some(backup)))
+        let listed = if is_listed { Some(backup) } else { None };
+        std::future::ready(Ok(listed))
     })))
 }
 

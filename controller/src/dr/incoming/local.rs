@@ -156,7 +156,11 @@ impl<'a> Arrival<'a> {
             vm.changes = kept.changes.iter().filter(|it| it.is_portable()).cloned().collect();
         }
         let is_released = kept.profile.quarantine.is_some() && vm.profile.quarantine.is_none();
-        is_released.then(|| "its quarantine ends, because it has none at the other site".into())
+        if is_released {
+            Some("its quarantine ends, because it has none at the other site".into())
+        } else {
+            None
+        }
     }
 
     /// Drops the VM's pending hardware changes if they cannot be applied at this site. Returns a note that lists all
@@ -166,8 +170,11 @@ impl<'a> Arrival<'a> {
         if self.state.version < BY_ID || changed(vm, &vm.changes).spec.validate().is_err() {
             lost.extend(vm.changes.drain(..).map(|change| change.to_string()));
         }
-        (!lost.is_empty())
-            .then(|| format!("it loses pending changes: {}", excerpt(&lost.join(", "))))
+        if lost.is_empty() {
+            None
+        } else {
+            Some(format!("it loses pending changes: {}", excerpt(&lost.join(", "))))
+        }
     }
 
     fn is_in_group_of(&self, vm: VmId, other: VmId) -> bool {
@@ -209,7 +216,7 @@ impl<'a> Arrival<'a> {
         kept: Option<&Vm>,
     ) -> Result<(), Error> {
         let is_own = record.cluster_id == record::cluster_id(self.state);
-        let site = self.state.dr.sites.get(&self.peer).filter(|_| !is_own);
+        let site = if is_own { None } else { self.state.dr.sites.get(&self.peer) };
         // If a NIC used a pre-existing tap device when the VM last ran here, it must not return to that device while
         // the VM is quarantined, because the cluster does not filter such a device's traffic.
         let is_quarantined = record.quarantined;

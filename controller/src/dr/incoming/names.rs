@@ -33,7 +33,7 @@ fn new_name(state: &State, sent: &v1::ReplicaVm, vm: &Described) -> Option<Strin
     }
     let arrival = Arrival::of(state, state.replication_of(vm.id)?, None);
     let name = arrival.name(sent, &vm.record, Some(copy));
-    state.may_rename_copy(vm.id, &name).then_some(name)
+    if state.may_rename_copy(vm.id, &name) { Some(name) } else { None }
 }
 
 async fn rename(controller: &Arc<Controller>, vm: VmId, name: String) -> Result<(), Error> {

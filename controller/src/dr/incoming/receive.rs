@@ -212,7 +212,9 @@ impl<'a> Inbound<'a> {
             let layout = Layout { state: &state, id: &replication.id, peer: replication.peer };
             vm.files.retain(|name, file| {
                 let has_expired = files::retired_at(name).is_some_and(|at_ms| at_ms < oldest_ms);
-                spare.extend((has_expired && layout.is_spare(file)).then(|| file.clone()));
+                if has_expired && layout.is_spare(file) {
+                    spare.push(file.clone());
+                }
                 !has_expired
             });
         }

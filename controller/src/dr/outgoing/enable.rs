@@ -147,8 +147,11 @@ fn outdated_nodes(state: &State) -> Option<String> {
     let registered = state.compute_nodes().filter(|node| node.boot_id.is_some());
     let outdated = registered.filter(|node| !node.capabilities.contains(REPLICATION));
     let names = Vec::from_iter(outdated.map(|node| node.name.as_str())).join(", ");
-    (!names.is_empty())
-        .then(|| format!("replication stops while a VM runs on {names}; upgrade the agents there"))
+    if names.is_empty() {
+        None
+    } else {
+        Some(format!("replication stops while a VM runs on {names}; upgrade the agents there"))
+    }
 }
 
 /// The VMs with the sizes of their files, and how many bytes their guests write in a second.

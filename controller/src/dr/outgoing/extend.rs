@@ -50,7 +50,7 @@ pub async fn add_vms(
     let mut answers = flow.extension.subscribe();
     change(controller, DrChange::AddVms { id: id.clone(), generation: *generation, vms }).await?;
     let is_answered = timeout(ANSWER_WAIT_MAX, answers.changed()).await.is_ok();
-    let answer = flow.extension.borrow().clone().filter(|_| is_answered);
+    let answer = if is_answered { flow.extension.borrow().clone() } else { None };
     let mut notes = Vec::new();
     match answer {
         Some(Ok(())) => {}

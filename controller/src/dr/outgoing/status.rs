@@ -46,28 +46,32 @@ pub fn capacity(controller: &Controller, replication: &Replication) -> Option<Ca
 /// points that were sent, so it can never exceed the capacity. A value close to the capacity therefore already counts
 /// as an overload.
 fn overload(demand: Demand, capacity: &Capacity) -> Option<String> {
-    (demand.link_bytes_per_s > capacity.bytes_per_s / 10 * 9).then(|| {
-        format!(
-            "the write rate of {}/s does not fit the link, which carries {}/s ({}); the RPO will be missed \
-             unless the guests write less or get more bandwidth",
-            size::describe(demand.written_bytes_per_s),
-            size::describe(capacity.bytes_per_s),
-            capacity.cause
-        )
-    })
+    if demand.link_bytes_per_s <= capacity.bytes_per_s / 10 * 9 {
+        return None;
+    }
+    Some(format!(
+        "the write rate of {}/s does not fit the link, which carries {}/s ({}); the RPO will be missed \
+         unless the guests write less or get more bandwidth",
+        size::describe(demand.written_bytes_per_s),
+        size::describe(capacity.bytes_per_s),
+        capacity.cause
+    ))
 }
 
 /// Why a replication makes no progress.
 pub fn problem(controller: &Arc<Controller>, replication: &Replication) -> Option<String> {
     let obstacle = || {
         let is_sending = replication.role == Role::Owner && !replication.is_paused;
-        let flow = is_sending.then(|| controller.part::<Outgoing>().flow(replication))?;
+        if !is_sending {
+            return None;
+        }
+        let flow = controller.part::<Outgoing>().flow(replication);
         flow.figures().obstacle.clone()
     };
     let silence = || {
         let contact = link::contact(controller, replication.peer);
         let site = controller.state().site_name(replication.peer);
-        (!contact.reachable).then(|| format!("site {site} is unreachable"))
+        if contact.reachable { None } else { Some(format!("site {site} is unreachable")) }
     };
     let forgotten = controller.state().why_forgotten(replication);
     let outdated =
@@ -98,7 +102,7 @@ fn describe_flow(controller: &Arc<Controller>, replication: &Replication) -> v1:
         Role::Removing { keeps_vms } => keeps_vms,
     };
     let names = replication.vms.iter().map(|(id, vm)| {
-        let local = state.vms.get(id).filter(|_| is_owner);
+        let local = if is_owner { state.vms.get(id) } else { None };
         local.map_or(&vm.name, |local| &local.spec.name).clone()
     });
     let witness = replication.automatic.map(|automatic| state.site_name(automatic.witness));
@@ -209,10 +213,10 @@ impl Watch {
     fn verdict(&mut self, now_ms: u64, age_ms: Option<u64>, rpo_ms: u64) -> Option<bool> {
         if age_ms.is_none_or(|age_ms| age_ms > rpo_ms) {
             self.kept_since_ms = None;
-            return (now_ms - self.since_ms > rpo_ms).then_some(true);
+            return if now_ms - self.since_ms > rpo_ms { Some(true) } else { None };
         }
         let kept_ms = now_ms - *self.kept_since_ms.get_or_insert(now_ms);
-        (kept_ms >= rpo_ms.min(KEPT_MS_MAX)).then_some(false)
+        if kept_ms >= rpo_ms.min(KEPT_MS_MAX) { Some(false) } else { None }
     }
 }
 

@@ -177,10 +177,12 @@ async fn check_arrival(
     cold: bool,
 ) -> Result<(), Error> {
     let mut with_changes = None;
-    for described in vms.iter_mut().filter(|_| !cold) {
-        if let Some(vm) = controller.state().find_vm(&described.vm_id) {
+    for described in vms.iter_mut() {
+        if !cold && let Some(vm) = controller.state().find_vm(&described.vm_id) {
             describe_memory(vm, described);
-            with_changes = with_changes.or((!vm.changes.is_empty()).then(|| vm.spec.name.clone()));
+            if with_changes.is_none() && !vm.changes.is_empty() {
+                with_changes = Some(vm.spec.name.clone());
+            }
         }
     }
     // Check for pending changes here only if the other site runs release 0.2. Later releases check them in

@@ -305,7 +305,7 @@ fn reserving(state: &State, address: Ipv4Addr) -> Option<&String> {
         let overlay = network.overlay.as_ref()?;
         let (base, top) = overlay.subnet.ipv4_bounds()?;
         let is_for_vms = (overlay.first..=overlay.last).contains(&address);
-        ((base..=top).contains(&address) && !is_for_vms).then_some(name)
+        if (base..=top).contains(&address) && !is_for_vms { Some(name) } else { None }
     })
 }
 

@@ -107,7 +107,8 @@ impl Gate {
         if let Some(Err(error)) = start {
             return GateResult::Failed(format!("its start failed: {error}"));
         }
-        let Some(runner) = vm.place.runner().filter(|_| state.is_up(id)) else {
+        let runner = if state.is_up(id) { vm.place.runner() } else { None };
+        let Some(runner) = runner else {
             return match (&vm.halted, &vm.pending) {
                 (Some(why), _) => GateResult::Failed(why.clone()),
                 _ if vm.desired != Desired::Running => GateResult::Failed("it has stopped".into()),

@@ -62,7 +62,7 @@ async fn edit_site(
 ) -> Result<v1::Site, Error> {
     let v1::EditSiteRequest { name, addresses, .. } = request;
     let site = controller.state().find_site(&name).map_err(refusal)?.id;
-    let addresses = (!addresses.is_empty()).then_some((addresses, true));
+    let addresses = if addresses.is_empty() { None } else { Some((addresses, true)) };
     if let Some((addresses, _)) = &addresses {
         check_site_addresses(addresses).map_err(Error::invalid)?;
     }

@@ -223,7 +223,7 @@ impl Agents for Commands {
             pause_ms: terms.pause_ms,
             may_shut_out: terms.may_shut_out,
             cpu: Some(cpu_share(vm)),
-            after_hotplug: vm.has_to_plug().then(|| (&vm.to_plug().spec).into()),
+            after_hotplug: if vm.has_to_plug() { Some((&vm.to_plug().spec).into()) } else { None },
         };
         let mut agent = self.agent(attempt.node)?;
         let request = within(with_shut_out(terms), request);

@@ -227,10 +227,13 @@ impl Plan {
     }
 
     pub fn into_message(self) -> v1::VmPlan {
-        let down = (!self.vm.pending.is_empty())
-            .then(|| format!("it is not running: {}", self.vm.pending));
+        let down = if self.vm.pending.is_empty() {
+            None
+        } else {
+            Some(format!("it is not running: {}", self.vm.pending))
+        };
         v1::VmPlan {
-            current: (!self.is_new()).then_some(self.current),
+            current: if self.is_new() { None } else { Some(self.current) },
             id: self.vm.id,
             changes: self.changes,
             notes: self

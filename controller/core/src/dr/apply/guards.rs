@@ -13,7 +13,10 @@ use crate::vm::hardware::HardwareChange;
 impl State {
     /// Refuses an action on a VM whose disks are a replica, or are about to become one.
     pub fn check_owned(&self, vm: VmId, action: &str) -> Result<(), Rejection> {
-        match self.barred(vm).filter(|_| !self.is_owned(vm)) {
+        if self.is_owned(vm) {
+            return Ok(());
+        }
+        match self.barred(vm) {
             None => Ok(()),
             Some(why) => {
                 Err(Rejection::conflict(format!("cannot {action} VM {}: {why}", self.vm_name(vm))))
@@ -55,7 +58,10 @@ impl State {
                 // VM shows the reason meanwhile.
                 let may_wait = request.actor() == Actor::Cluster
                     && (vm.desired == Desired::Running || replication.may_run(vm.id));
-                match self.barred_in(vm, Some(request.kind)).filter(|_| !may_wait) {
+                if may_wait {
+                    return Ok(());
+                }
+                match self.barred_in(vm, Some(request.kind)) {
                     Some(why) => Err(Rejection::conflict(cannot_run(name, &why))),
                     None => Ok(()),
                 }
@@ -84,7 +90,10 @@ impl State {
         vm: VmId,
         changes: &[HardwareChange],
     ) -> Result<(), Rejection> {
-        let Some(replication) = self.replication_of(vm).filter(|_| !changes.is_empty()) else {
+        if changes.is_empty() {
+            return Ok(());
+        }
+        let Some(replication) = self.replication_of(vm) else {
             return Ok(());
         };
         self.check_owned(vm, "change")?;
@@ -133,7 +142,11 @@ impl State {
             if self.replication_of(*vm).is_none_or(|found| found.id != id) {
                 Some("shares a VM with another")
             } else if it.may_run(*vm) {
-                (place.is_none() && !is_removing).then_some("owns a VM that does not exist")
+                if place.is_none() && !is_removing {
+                    Some("owns a VM that does not exist")
+                } else {
+                    None
+                }
             } else if it.to_resume.contains(vm) || (may_be_running && !is_stopping) {
                 Some("could run a VM that this site does not own")
             } else {

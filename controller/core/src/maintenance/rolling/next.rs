@@ -78,11 +78,12 @@ fn step(
     controllers: &Controllers,
     node: &Node,
 ) -> Result<Action, String> {
-    let Some(boot_id) = node.boot_id.filter(|_| node.is_online()) else {
-        return Err(match maintenance.step {
-            HostStep::Reboot => "the host has not come back yet".into(),
-            _ => "the node is not online".into(),
-        });
+    let boot_id = match node.boot_id {
+        Some(boot_id) if node.is_online() => boot_id,
+        _ if maintenance.step == HostStep::Reboot => {
+            return Err("the host has not come back yet".into());
+        }
+        _ => return Err("the node is not online".into()),
     };
     let keeps_quorum =
         || check_quorum(state, controllers, node.id).map_err(|risk| risk.to_string());

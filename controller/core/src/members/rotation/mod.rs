@@ -177,7 +177,10 @@ pub fn confirmation(
     done: &[MemberId],
     was_asked: bool,
 ) -> Option<IdentityChange> {
-    let rotation = state.authorities.rotation.as_ref().filter(|_| stage(state) == asked_in)?;
+    if stage(state) != asked_in {
+        return None;
+    }
+    let rotation = state.authorities.rotation.as_ref()?;
     let new = |role| -> BTreeSet<u64> {
         let of_role =
             done.iter().filter(|it| it.role == role && !rotation.has_confirmed(role, it.id));
@@ -192,7 +195,11 @@ pub fn confirmation(
         !controllers.is_empty() || !agents.is_empty() || (was_asked && rotation.noted.is_empty())
     };
     let Rotation { task, phase, .. } = *rotation;
-    is_needed.then_some(IdentityChange::Confirm { task, phase, controllers, agents })
+    if is_needed {
+        Some(IdentityChange::Confirm { task, phase, controllers, agents })
+    } else {
+        None
+    }
 }
 
 impl State {
@@ -244,10 +251,14 @@ impl State {
         let rotation = self.authorities.rotation.as_ref();
         let has_followed =
             rotation.is_some_and(|it| it.new.pin == expected && !it.sites.contains(&site));
-        (has_rotated || has_followed).then(|| IdentityChange::NoteSitePins {
-            site,
-            own: own.to_owned(),
-            expected: expected.to_owned(),
-        })
+        if has_rotated || has_followed {
+            Some(IdentityChange::NoteSitePins {
+                site,
+                own: own.to_owned(),
+                expected: expected.to_owned(),
+            })
+        } else {
+            None
+        }
     }
 }

@@ -66,7 +66,7 @@ pub fn migration(
     match choose(state, request, now) {
         Ok((to, why)) => {
             let gives_up = effort.is_some_and(|effort| copy::gives_up(vm, effort.converges));
-            let refusals = gives_up.then(|| too_fast(vm)).into_iter().collect();
+            let refusals = if gives_up { vec![too_fast(vm)] } else { Vec::new() };
             Plan { to: Some(to), why, refusals, ..plan }
         }
         Err(refusal) => Plan { refusals: vec![refusal], ..plan },

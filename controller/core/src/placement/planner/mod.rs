@@ -357,7 +357,11 @@ impl<'a> Planner<'a> {
             preference: vm.rules.preferred_owners.get(rank.preference).map(|_| rank.preference),
             neighbours: rank.neighbours,
             affinity: String::new(),
-            spread_to: is_spread.then(|| self.state.topology.of(&node.name).clone()),
+            spread_to: if is_spread {
+                Some(self.state.topology.of(&node.name).clone())
+            } else {
+                None
+            },
             next_best: ballot.next.map(name),
             others: self.nodes.len() - ballot.refused_count - 1,
             refused: ballot.refused,
@@ -410,8 +414,9 @@ impl<'a> Planner<'a> {
         kind: Option<TaskKind>,
     ) -> (Demand<'v>, AffinityPeers<'v>) {
         let demand = self.demand(request.vm);
-        let Some(primary) = request.leaving.filter(|_| kind == Some(TaskKind::Protect)) else {
-            return (demand, self.together(request));
+        let primary = match request.leaving {
+            Some(primary) if kind == Some(TaskKind::Protect) => primary,
+            _ => return (demand, self.together(request)),
         };
         let (primary, avoided) =
             (Some(self.state.index.position(primary)), Some(&self.limited_to_locks));
@@ -430,7 +435,11 @@ impl<'a> Planner<'a> {
             dirty_permyriad: vm.dirty_permyriad(),
             needs_networks: self.state.needs_networks(vm),
             needs_address_filter: self.state.needs_address_filter(vm),
-            avoided: matches!(vm.place, Place::Revoked(_)).then_some(&self.limited_to_locks),
+            avoided: if matches!(vm.place, Place::Revoked(_)) {
+                Some(&self.limited_to_locks)
+            } else {
+                None
+            },
             reserved_on: self
                 .going
                 .get(&vm.id)
@@ -452,7 +461,7 @@ impl<'a> Planner<'a> {
         let task = vm.task.and_then(|id| self.state.tasks.get(&id));
         // Check whether the index includes this VM: a VM is taken out of the index while a command changes it.
         let counted = self.state.index.named(&vm.spec.name) == Some(vm.id);
-        let own: Vec<NodeId> = nodes_of(vm, task).filter(|_| counted).collect();
+        let own: Vec<NodeId> = if counted { nodes_of(vm, task).collect() } else { Vec::new() };
         let reserved = self.going.get(&vm.id).filter(|to| nodes_of(vm, task).all(|at| at != **to));
         for (group, strength) in &vm.rules.anti_affinity {
             let hard = u32::from(*strength == Strength::Hard);
@@ -523,7 +532,9 @@ impl<'a> Candidate<'a> {
         };
         let finding = demand.findings.and_then(|it| it.get(&node.id)).or(full_storage);
         let is_optional = request.task.is_none() && request.leaving.is_some();
-        if let Some(why) = finding.filter(|_| is_optional || demand.are_findings_certain) {
+        if let Some(why) = finding
+            && (is_optional || demand.are_findings_certain)
+        {
             return Err(Reason::FailedTest { why: why.clone() });
         }
         let near = demand.near.get(&node.id).copied().unwrap_or_default();
@@ -604,7 +615,10 @@ fn waits_for(state: &State, vm: &Vm) -> Option<String> {
     }
     let Some(missing) = state.start_dependencies(vm).find(|other| !state.is_up(*other)) else {
         // A guest that only resumes has found its dependencies already.
-        let mut others = state.start_dependencies(vm).filter(|_| !vm.resumes(false));
+        if vm.resumes(false) {
+            return None;
+        }
+        let mut others = state.start_dependencies(vm);
         let name = state.vm_name(others.find(|other| state.awaits_application(*other))?);
         return Some(format!(
             "{name}, whose application has not passed its check; see `bell vm show {name}`"

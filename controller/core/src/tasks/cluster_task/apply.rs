@@ -125,8 +125,11 @@ impl State {
                 let Some(work) = self.active_work(task) else { return Ok(Outcome::Unchanged) };
                 // If the work's result is committed, the work has succeeded, even if the leader never learned that the
                 // commit went through.
-                let committed =
-                    work.steps.get(RESULT).filter(|_| work.is_committed && outcome.is_err());
+                let committed = if work.is_committed && outcome.is_err() {
+                    work.steps.get(RESULT)
+                } else {
+                    None
+                };
                 let is_cancelled = is_cancelled && committed.is_none();
                 let (outcome, result) =
                     committed.map_or((outcome, result), |it| (Ok(()), it.clone()));
@@ -134,8 +137,9 @@ impl State {
                 // Cluster version 2 records no `is_cancelled` flag, so recognise a cancellation by the error text.
                 let asked = work.cancelled_by.as_deref().map(cancelled_by);
                 let is_cancelled = is_cancelled || asked.is_some_and(|error| outcome == Err(error));
-                if let Some(error) =
-                    outcome.as_ref().err().filter(|_| !is_cancelled && !is_reported)
+                if let Err(error) = &outcome
+                    && !is_cancelled
+                    && !is_reported
                 {
                     self.report_failure(at, task, error);
                 }
@@ -159,12 +163,14 @@ impl State {
         if work.steps.contains_key(&step.name) {
             return Err(Rejection::conflict(format!("task {id} has already taken this step")));
         }
-        if let Some(who) = work.cancelled_by.as_deref().filter(|_| step.is_final) {
+        if let Some(who) = work.cancelled_by.as_deref()
+            && step.is_final
+        {
             return Err(Rejection::conflict(cancelled_by(who)));
         }
         let outcome = change.map_or(Outcome::Done, |it| self.apply(Command { at, change: *it }));
-        if let Some(work) =
-            self.active_work(id).filter(|_| !matches!(outcome, Outcome::Rejected(_)))
+        if !matches!(outcome, Outcome::Rejected(_))
+            && let Some(work) = self.active_work(id)
         {
             work.record(step);
         }
@@ -201,7 +207,10 @@ impl State {
     }
 
     fn report_failure(&mut self, at: u64, id: TaskId, error: &str) {
-        let Some(task) = self.cluster_tasks.get(&id).filter(|_| self.version >= TASKS) else {
+        if self.version < TASKS {
+            return;
+        }
+        let Some(task) = self.cluster_tasks.get(&id) else {
             return;
         };
         let (text, pool) = (format!("{} failed: {error}", task.subject), task.pool.clone());
