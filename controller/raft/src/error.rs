@@ -37,7 +37,7 @@ pub enum InitializeError {
 }
 
 /// Why a proposal has no outcome.
-#[derive(Debug, Error)]
+#[derive(Clone, Debug, Error)]
 pub enum ProposeError {
     /// Nothing was written. Ask the leader, if one is known.
     #[error("propose: this controller is not the leader{}", hint(.leader))]

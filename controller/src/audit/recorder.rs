@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use bellwether_core::access::audit::{AuditChange, KeyChange};
 use bellwether_core::command::Change;
-use bellwether_core::{Outcome, version};
+use bellwether_core::{Outcome, Rejection, version};
+use bellwether_raft::ProposeError;
 use bellwether_types::audit::Entry;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot};
@@ -49,7 +50,20 @@ struct Item {
     entry: Option<Entry>,
     key: Option<KeyChange>,
     /// Receives the entry's sequence number, or the error if the commit may have failed.
-    waiter: Option<oneshot::Sender<Result<u64, String>>>,
+    waiter: Option<oneshot::Sender<Result<u64, NotCommitted>>>,
+}
+
+/// Why an item is not known to be committed.
+#[derive(Clone, Debug, thiserror::Error)]
+enum NotCommitted {
+    #[error("the controller is stopping")]
+    Stopping,
+    #[error("too many entries are waiting")]
+    QueueFull,
+    #[error(transparent)]
+    Rejected(Rejection),
+    #[error(transparent)]
+    Proposal(ProposeError),
 }
 
 impl Recorder {
@@ -61,8 +75,7 @@ impl Recorder {
         let (waiter, committed) = oneshot::channel();
         self.queue().push(Item { waiter: Some(waiter), ..item });
         self.urgent.notify_one();
-        let committed =
-            committed.await.unwrap_or_else(|_| Err("the controller is stopping".into()));
+        let committed = committed.await.unwrap_or(Err(NotCommitted::Stopping));
         committed.map_err(|reason| not_started(format!("cannot write the audit log: {reason}")))
     }
 
@@ -81,7 +94,7 @@ impl Queue {
         if self.items.len() < QUEUE_MAX {
             self.items.push_back(item)
         } else {
-            item.fail("too many entries are waiting")
+            item.fail(NotCommitted::QueueFull)
         }
     }
 
@@ -95,19 +108,19 @@ impl Queue {
 impl Item {
     /// Handles an entry that could not be committed. As a last resort, the entry is written to this process's log
     /// output.
-    fn fail(self, reason: &str) {
+    fn fail(self, reason: NotCommitted) {
         if let Some(Entry { user, action, target, outcome, .. }) = self.entry {
             tracing::warn!(
                 user,
                 action,
                 subject = target,
                 outcome,
-                reason,
+                reason = reason.to_string(),
                 "cannot commit an audit entry"
             );
         }
         if let Some(waiter) = self.waiter {
-            let _ = waiter.send(Err(reason.to_owned()));
+            let _ = waiter.send(Err(reason));
         }
     }
 }
@@ -187,9 +200,10 @@ pub(super) async fn run(controller: &Controller) -> Infallible {
 }
 
 /// Commits a batch, and returns the sequence number of the last entry before the batch.
-async fn propose(controller: &Controller, batch: &[Item]) -> Result<u64, String> {
-    let mut reason = String::new();
-    for _ in 0..ATTEMPTS_MAX {
+async fn propose(controller: &Controller, batch: &[Item]) -> Result<u64, NotCommitted> {
+    let mut attempts = 0;
+    loop {
+        attempts += 1;
         let after = controller.state().audit.log.head().0;
         let entries: Vec<_> = batch.iter().filter_map(|item| item.entry.clone()).collect();
         let keys: Vec<_> = batch.iter().filter_map(|item| item.key.clone()).collect();
@@ -197,18 +211,18 @@ async fn propose(controller: &Controller, batch: &[Item]) -> Result<u64, String>
             return Ok(after);
         }
         match controller.propose(Change::Audit(AuditChange { after, entries, keys })).await {
-            Ok(Outcome::Rejected(rejection)) => reason = rejection.text,
+            Ok(Outcome::Rejected(_)) if attempts < ATTEMPTS_MAX => {}
+            Ok(Outcome::Rejected(rejection)) => return Err(NotCommitted::Rejected(rejection)),
             Ok(_) => return Ok(after),
-            Err(error) => return Err(error.to_string()),
+            Err(error) => return Err(NotCommitted::Proposal(error)),
         }
     }
-    Err(reason)
 }
 
-fn answer(batch: Vec<Item>, committed: Result<u64, String>) {
+fn answer(batch: Vec<Item>, committed: Result<u64, NotCommitted>) {
     let mut seq = match committed {
         Ok(after) => after,
-        Err(reason) => return batch.into_iter().for_each(|item| item.fail(&reason)),
+        Err(reason) => return batch.into_iter().for_each(|item| item.fail(reason.clone())),
     };
     for item in batch {
         seq += u64::from(item.entry.is_some());

@@ -157,7 +157,18 @@ async fn all<M: Message + Name>(messages: Result<BoxStream<M>, Error>) -> Result
     Ok(found.into())
 }
 
-async fn of_members(controller: &Controller) -> Vec<(String, Result<Files, String>)> {
+/// Why the files of a member are missing from the bundle.
+#[derive(Debug, thiserror::Error)]
+enum NotCollected {
+    #[error(transparent)]
+    Address(#[from] InvalidAddress),
+    #[error("{}", crate::base::agents::why(.0))]
+    Request(Error),
+    #[error("no answer")]
+    TimedOut,
+}
+
+async fn of_members(controller: &Controller) -> Vec<(String, Result<Files, NotCollected>)> {
     let (own, links) = (controller.member.id.0, &controller.links);
     let calls = {
         let state = controller.state();
@@ -182,21 +193,19 @@ async fn of_members(controller: &Controller) -> Vec<(String, Result<Files, Strin
 async fn collect(
     member: String,
     channel: Result<Channel, InvalidAddress>,
-) -> (String, Result<Files, String>) {
+) -> (String, Result<Files, NotCollected>) {
     let call = async {
         let reply =
             MemberDiagnosticsClient::new(channel?).collect_files(v1::SupportBundleRequest {}).await;
-        reply
-            .map(|it| it.into_inner().files)
-            .map_err(|status| crate::base::agents::why(&status.into()).to_owned())
+        reply.map(|it| it.into_inner().files).map_err(|status| NotCollected::Request(status.into()))
     };
-    (member, timeout(PART_MAX, call).await.unwrap_or_else(|_| Err("no answer".into())))
+    (member, timeout(PART_MAX, call).await.unwrap_or(Err(NotCollected::TimedOut)))
 }
 
 /// Returns the archive, and the text of its `missing.txt`.
 fn pack(
     reports: Vec<(&str, Result<Value, Error>)>,
-    members: Vec<(String, Result<Files, String>)>,
+    members: Vec<(String, Result<Files, NotCollected>)>,
     now_s: u64,
 ) -> io::Result<(Vec<u8>, String)> {
     let mut archive = tar::Builder::new(GzEncoder::new(Vec::new(), flate2::Compression::default()));

@@ -19,7 +19,7 @@ pub async fn send_keys(
     screen: Screen,
     request: v1::SendKeysRequest,
 ) -> Result<v1::SendKeysReply, Error> {
-    let (chords, delay) = parse(&request).map_err(Error::invalid)?;
+    let (chords, delay) = parse(&request)?;
     let (link, _) = screen.open(None).await?;
     let mut sent = 0;
     match press(&screen, link, &chords, delay, &mut sent).await {
@@ -58,26 +58,30 @@ async fn press(
 }
 
 /// Parses a request into its key combinations, and the pause after each one.
-fn parse(request: &v1::SendKeysRequest) -> Result<(Vec<Vec<u32>>, Duration), String> {
+fn parse(request: &v1::SendKeysRequest) -> Result<(Vec<Vec<u32>>, Duration), Error> {
     let chord = |(number, key): (u32, &String)| {
         keys::parse_chord(key).map_err(|_| {
-            format!("key {number} is not valid; `bell vm send-keys --help` describes the names")
+            Error::invalid(format!(
+                "key {number} is not valid; `bell vm send-keys --help` describes the names"
+            ))
         })
     };
     let chords = match (request.keys.is_empty(), request.text.is_empty()) {
         (false, true) => (1..).zip(&request.keys).map(chord).collect::<Result<Vec<_>, _>>()?,
-        (true, false) => keys::type_text(&request.text).map_err(|error| error.to_string())?,
-        _ => return Err("give either `keys` or `text`".into()),
+        (true, false) => {
+            keys::type_text(&request.text).map_err(|error| Error::invalid(error.to_string()))?
+        }
+        _ => return Err(Error::invalid("give either `keys` or `text`")),
     };
     let delay_ms = if request.delay_ms == 0 { DELAY_DEFAULT_MS } else { request.delay_ms };
     if delay_ms > DELAY_MAX_MS {
-        return Err(format!("the delay can be at most {DELAY_MAX_MS} ms"));
+        return Err(Error::invalid(format!("the delay can be at most {DELAY_MAX_MS} ms")));
     }
     let count_max = (DURATION_MAX_MS / delay_ms) as usize;
     if chords.len() > count_max {
-        return Err(format!(
+        return Err(Error::invalid(format!(
             "with a delay of {delay_ms} ms, a request can have at most {count_max} keystrokes; send several requests"
-        ));
+        )));
     }
     Ok((chords, Duration::from_millis(delay_ms.into())))
 }
@@ -89,7 +93,7 @@ mod tests {
     fn parsed(keys: &[&str], text: &str, delay_ms: u32) -> Result<usize, String> {
         let keys = keys.iter().map(|key| (*key).to_owned()).collect();
         let request = v1::SendKeysRequest { vm: String::new(), keys, text: text.into(), delay_ms };
-        parse(&request).map(|(chords, _)| chords.len())
+        parse(&request).map(|(chords, _)| chords.len()).map_err(|error| error.message().to_owned())
     }
 
     #[test]
