@@ -48,7 +48,7 @@ pub enum DisksCommand {
         /// The disk's name
         name: String,
         /// Its new name
-        #[arg(value_parser = volume_name)]
+        #[arg(value_parser = parse::volume_name)]
         new_name: String,
     },
     /// Delete a managed disk and all its data
@@ -94,7 +94,7 @@ pub enum DisksCommand {
 #[derive(Args, Debug)]
 pub struct NewDiskArgs {
     /// A name for the disk
-    #[arg(value_parser = volume_name)]
+    #[arg(value_parser = parse::volume_name)]
     pub name: String,
     /// Its size, such as 20G or 1.5T [default with --image: the size of the image]
     #[arg(long, value_name = "SIZE", value_parser = parse::disk_mib, required_unless_present = "image")]
@@ -151,7 +151,7 @@ pub struct ImportArgs {
     #[arg(long, value_name = "PATH")]
     pub to: Option<PathBuf>,
     /// Upload it as a managed disk with this name, instead of writing to a path
-    #[arg(long, value_name = "NAME", value_parser = volume_name)]
+    #[arg(long, value_name = "NAME", value_parser = parse::volume_name)]
     pub name: Option<String>,
     /// The storage for the managed disk [default: default]
     #[arg(long, value_name = "NAME", conflicts_with = "to")]
@@ -162,15 +162,4 @@ pub struct ImportArgs {
     /// A backing file, data file or VMDK extent that the image may use; repeat for each
     #[arg(long, value_name = "FILE")]
     pub with: Vec<PathBuf>,
-}
-
-/// Checks the name of a disk or image by the cluster's rule, so that a bad name is refused before a long import.
-pub fn volume_name(text: &str) -> Result<String, String> {
-    let is_valid = text.len() <= 80
-        && text.starts_with(|first: char| first.is_ascii_alphanumeric())
-        && text.chars().all(|it| it.is_ascii_alphanumeric() || "-_.".contains(it));
-    is_valid.then(|| text.to_owned()).ok_or_else(|| {
-        "use up to 80 letters, digits, hyphens, underscores and dots, starting with a letter or digit"
-            .to_owned()
-    })
 }

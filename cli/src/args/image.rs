@@ -6,7 +6,8 @@ use std::str::FromStr;
 use bellwether_import::Format as ImageFormat;
 use clap::{Args, Subcommand};
 
-use super::{DeleteVolumeArgs, FetchArgs, volume_name};
+use super::{DeleteVolumeArgs, FetchArgs};
+use crate::parse;
 
 #[derive(Subcommand, Debug)]
 pub enum ImageCommand {
@@ -55,7 +56,7 @@ pub struct ImageImportArgs {
     #[command(flatten)]
     pub fetch: FetchArgs,
     /// A name for the image, for `bell vm create --image` or `--cdrom`
-    #[arg(long, value_name = "NAME", value_parser = volume_name)]
+    #[arg(long, value_name = "NAME", value_parser = parse::volume_name)]
     pub name: String,
     /// Its format after decompression: raw, qcow2, vhd (or vpc), vhdx, vmdk or vdi [default: detected]
     #[arg(long, value_name = "FORMAT", value_parser = <ImageFormat as FromStr>::from_str)]

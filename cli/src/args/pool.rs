@@ -72,10 +72,10 @@ pub struct PoolArgs {
     #[arg(long, value_name = "N")]
     pub vcpus: Option<u64>,
     /// The most memory of all its VMs, running or not, such as 64G; 0 for no limit
-    #[arg(long, value_name = "SIZE", value_parser = |text: &str| or_zero(text, parse::memory_mib))]
+    #[arg(long, value_name = "SIZE", value_parser = memory_or_none)]
     pub memory: Option<u64>,
     /// The most space for its managed disks and checkpoints, such as 1T; 0 for no limit
-    #[arg(long, value_name = "SIZE", value_parser = |text: &str| or_zero(text, parse::disk_bytes))]
+    #[arg(long, value_name = "SIZE", value_parser = parse::bytes_or_none)]
     pub disk: Option<u64>,
     /// All networks that its users may put NICs on; '' for none
     #[arg(long = "network", value_name = "NAME,..", value_delimiter = ',')]
@@ -88,6 +88,6 @@ pub struct PoolArgs {
     pub storages: Option<Vec<String>>,
 }
 
-fn or_zero(text: &str, size: fn(&str) -> Result<u64, String>) -> Result<u64, String> {
-    if matches!(text, "0" | "none") { Ok(0) } else { size(text) }
+fn memory_or_none(text: &str) -> Result<u64, parse::SizeError> {
+    if matches!(text, "0" | "none") { Ok(0) } else { parse::memory_mib(text) }
 }

@@ -7,7 +7,7 @@ use bellwether_types::vm::settings::Holder;
 use clap::Args;
 
 use super::{ChangedSettings, PENDING_HEADING, VmEditArgs};
-use crate::parse;
+use crate::parse::{self, GroupRule};
 
 /// The value that clears a list.
 const NONE: &str = "none";
@@ -22,11 +22,11 @@ pub struct RuleArgs {
     /// Anti-affinity groups, whose VMs run on different nodes: always with `GROUP:hard`, where possible with
     /// `GROUP:soft`
     #[arg(long, value_name = "GROUP:HOW,..", value_delimiter = ',', value_parser = parse::apart)]
-    pub apart: Option<Vec<(String, String)>>,
+    pub apart: Option<Vec<GroupRule>>,
     /// Affinity groups, whose VMs run on the same node: always with `GROUP` or `GROUP:hard`, where possible with
     /// `GROUP:soft`. Migrating one VM of a hard group migrates all of them
     #[arg(long, value_name = "GROUP[:HOW],..", value_delimiter = ',', value_parser = parse::affinity)]
-    pub affinity: Option<Vec<(String, String)>>,
+    pub affinity: Option<Vec<GroupRule>>,
     /// Start order: VMs that must be running before this one starts
     #[arg(long, value_name = "VM,..", value_delimiter = ',')]
     pub after: Option<Vec<String>>,
@@ -34,17 +34,24 @@ pub struct RuleArgs {
 
 impl RuleArgs {
     pub fn changes(&self) -> v1::VmChanges {
-        let groups = |list: &Vec<(String, String)>| v1::Groups {
-            groups: list.iter().filter(|(group, _)| group != NONE).cloned().collect(),
-        };
         v1::VmChanges {
             preferred_owners: self.prefer.as_deref().map(nodes),
-            anti_affinity: self.apart.as_ref().map(groups),
-            affinity: self.affinity.as_ref().map(groups),
+            anti_affinity: self.apart.as_deref().map(groups),
+            affinity: self.affinity.as_deref().map(groups),
             start_after: self.after.as_deref().map(|vms| v1::VmNames { vms: listed(vms) }),
             ..v1::VmChanges::default()
         }
     }
+}
+
+fn groups(rules: &[GroupRule]) -> v1::Groups {
+    let mut message = v1::Groups::default();
+    for rule in rules {
+        if let GroupRule::Member { group, strength } = rule {
+            message.groups.insert(group.clone(), strength.as_str().to_owned());
+        }
+    }
+    message
 }
 
 fn nodes(names: &[String]) -> v1::NodeNames {
@@ -101,12 +108,16 @@ pub struct HardwareArgs {
 
 impl HardwareArgs {
     fn changes(&self) -> v1::HardwareChanges {
+        let oem_strings = if self.oem_strings.is_empty() {
+            None
+        } else {
+            Some(v1::OemStrings { strings: listed(&self.oem_strings) })
+        };
         v1::HardwareChanges {
             machine: self.machine.map(|it| it.machine.to_string()).unwrap_or_default(),
             machine_revision: self.machine.and_then(|it| it.revision).map_or(0, |it| it.number()),
             update_firmware: self.update_firmware,
-            oem_strings: (!self.oem_strings.is_empty())
-                .then(|| v1::OemStrings { strings: listed(&self.oem_strings) }),
+            oem_strings,
             boot_order: self.boot_order.as_ref().map(parse::BootOrder::message),
             ..Default::default()
         }

@@ -19,6 +19,7 @@ mod host;
 mod host_token;
 mod join;
 mod network;
+mod not_ready;
 mod process;
 mod run;
 mod services;

@@ -9,53 +9,81 @@ const ID_DIGITS: usize = 16;
 /// The number of digits in a timestamp in Unix milliseconds, the form in which JSON output shows times.
 const UNIX_MS_DIGITS: usize = 13;
 
+#[derive(PartialEq, Eq, Debug, thiserror::Error)]
+#[error(
+    "`{}` is not a backup ID, which has {ID_DIGITS} hexadecimal digits; `bell backup list` shows them",
+    excerpt(.0)
+)]
+pub struct NotABackupId(String);
+
+#[derive(PartialEq, Eq, Debug, thiserror::Error)]
+pub enum TimeError {
+    #[error("`{}` is not a time zone; write it like Europe/Berlin or UTC", excerpt(.0))]
+    UnknownZone(String),
+    #[error(
+        "`{}` is not a time; write the year first and use 24 hours, like '2026-03-01 14:30', \
+         2026-03-01T13:30:00Z, 14:30 or '2h ago'",
+        excerpt(.0)
+    )]
+    Malformed(String),
+    #[error(
+        "`{}` occurs twice or never, because the clocks change then; add the UTC offset, like +01:00",
+        excerpt(.0)
+    )]
+    Ambiguous(String),
+    #[error("`{}` is before 1970", excerpt(.0))]
+    BeforeEpoch(String),
+}
+
+/// Which millisecond of a day, minute or second is meant.
+#[derive(Clone, Copy)]
+enum Edge {
+    First,
+    Last,
+}
+
 /// The ID of a backup.
-pub fn backup_id(text: &str) -> Result<String, String> {
+pub fn backup_id(text: &str) -> Result<String, NotABackupId> {
     let id = text.trim().to_ascii_lowercase();
     if id.len() == ID_DIGITS && id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         Ok(id)
     } else {
-        Err(format!(
-            "`{}` is not a backup ID, which has {ID_DIGITS} hexadecimal digits; `bell backup list` shows them",
-            excerpt(text)
-        ))
+        Err(NotABackupId(text.to_owned()))
     }
 }
 
 /// The IANA name of a time zone, in its proper letter case.
-pub fn time_zone(text: &str) -> Result<String, String> {
+pub fn time_zone(text: &str) -> Result<String, TimeError> {
     let zone = TimeZone::get(text.trim()).ok();
-    zone.as_ref().and_then(TimeZone::iana_name).map(str::to_owned).ok_or_else(|| {
-        format!("`{}` is not a time zone; write it like Europe/Berlin or UTC", excerpt(text))
-    })
+    match zone.as_ref().and_then(TimeZone::iana_name) {
+        Some(name) => Ok(name.to_owned()),
+        None => Err(TimeError::UnknownZone(text.to_owned())),
+    }
 }
 
 /// The last millisecond of the day, minute or second that the text names, in Unix time.
-pub fn instant_ms(text: &str) -> Result<u64, String> {
-    positive_ms(text, last_ms(text, &Zoned::now()))
+pub fn instant_ms(text: &str) -> Result<u64, TimeError> {
+    positive_ms(text, edge_ms(text, &Zoned::now(), Edge::Last)?)
 }
 
 /// The first millisecond of the day, minute or second that the text names, in Unix time.
-pub fn first_instant_ms(text: &str) -> Result<u64, String> {
-    positive_ms(text, edge_ms(text, &Zoned::now(), false))
+pub fn first_instant_ms(text: &str) -> Result<u64, TimeError> {
+    positive_ms(text, edge_ms(text, &Zoned::now(), Edge::First)?)
 }
 
-fn positive_ms(text: &str, at_ms: Result<i64, &'static str>) -> Result<u64, String> {
-    // Refuse 0 too, because the API takes it to mean the newest backup.
-    let positive = |ms: i64| u64::try_from(ms).ok().filter(|ms| *ms > 0).ok_or("is before 1970");
-    at_ms.and_then(positive).map_err(|reason| format!("`{}` {reason}", excerpt(text)))
+fn positive_ms(text: &str, at_ms: i64) -> Result<u64, TimeError> {
+    match u64::try_from(at_ms) {
+        // Refuse 0 too, because the API takes it to mean the newest backup.
+        Ok(0) | Err(_) => Err(TimeError::BeforeEpoch(text.to_owned())),
+        Ok(at_ms) => Ok(at_ms),
+    }
 }
 
-fn last_ms(text: &str, now: &Zoned) -> Result<i64, &'static str> {
-    edge_ms(text, now, true)
-}
-
-fn edge_ms(text: &str, now: &Zoned, is_end: bool) -> Result<i64, &'static str> {
-    const NOT_A_TIME: &str = "is not a time; write the year first and use 24 hours, like \
-        '2026-03-01 14:30', 2026-03-01T13:30:00Z, 14:30 or '2h ago'";
-    let text = text.trim().to_ascii_lowercase();
+fn edge_ms(given: &str, now: &Zoned, edge: Edge) -> Result<i64, TimeError> {
+    let malformed = || TimeError::Malformed(given.to_owned());
+    let text = given.trim().to_ascii_lowercase();
     if let Some(age) = text.strip_suffix("ago") {
-        let age = super::duration(age).map_err(|_| NOT_A_TIME)?;
+        let age = super::duration(age).map_err(|_| malformed())?;
         return Ok(now.timestamp().as_millisecond() - age.as_millis() as i64);
     }
     if text.len() == UNIX_MS_DIGITS
@@ -63,34 +91,43 @@ fn edge_ms(text: &str, now: &Zoned, is_end: bool) -> Result<i64, &'static str> {
     {
         return Ok(ms);
     }
-    let (date, clock, offset) = split(&text, now).ok_or(NOT_A_TIME)?;
-    let (clock, rest_ms) = match (clock.matches(':').count(), clock.contains(['.', ','])) {
-        _ if clock.is_empty() && !is_end => (Time::midnight(), 0),
-        _ if clock.is_empty() => (Time::constant(23, 59, 59, 0), 999),
-        (0, _) => return Err(NOT_A_TIME),
-        (colons, has_fraction) => {
-            let zero = if clock.find(':') == Some(1) { "0" } else { "" };
-            let clock = format!("{zero}{clock}").parse().map_err(|_| NOT_A_TIME)?;
-            (
-                clock,
-                if has_fraction || !is_end {
-                    0
-                } else if colons == 1 {
-                    59_999
-                } else {
-                    999
-                },
-            )
-        }
+    let (date, clock, offset) = split(&text, now).ok_or_else(malformed)?;
+    let time = time_of_day(&clock, edge).ok_or_else(malformed)?;
+    let civil = DateTime::from_parts(date, time);
+    let instant = if offset.is_empty() {
+        let local = now.time_zone().to_ambiguous_timestamp(civil);
+        local.unambiguous().map_err(|_| TimeError::Ambiguous(given.to_owned()))?
+    } else {
+        format!("{civil}{offset}").parse::<Timestamp>().map_err(|_| malformed())?
     };
-    let civil = DateTime::from_parts(date, clock);
-    let instant = match offset.as_str() {
-        "" => now.time_zone().to_ambiguous_timestamp(civil).unambiguous().map_err(|_| {
-            "occurs twice or never, because the clocks change then; add the UTC offset, like +01:00"
-        })?,
-        offset => format!("{civil}{offset}").parse::<Timestamp>().map_err(|_| NOT_A_TIME)?,
-    };
-    Ok(instant.as_millisecond() + rest_ms)
+    match edge {
+        Edge::First => Ok(instant.as_millisecond()),
+        Edge::Last => Ok(instant.as_millisecond() + rest_ms(&clock)),
+    }
+}
+
+/// The time that `clock` names. Without one, it is the first or the last second of the day.
+fn time_of_day(clock: &str, edge: Edge) -> Option<Time> {
+    if clock.is_empty() {
+        return match edge {
+            Edge::First => Some(Time::midnight()),
+            Edge::Last => Some(Time::constant(23, 59, 59, 0)),
+        };
+    }
+    let hour_digits = clock.find(':')?;
+    let zero = if hour_digits == 1 { "0" } else { "" };
+    format!("{zero}{clock}").parse().ok()
+}
+
+/// The time from the result of [`time_of_day`] to the last millisecond of that minute or second.
+fn rest_ms(clock: &str) -> i64 {
+    if clock.contains(['.', ',']) {
+        0
+    } else if clock.matches(':').count() == 1 {
+        59_999
+    } else {
+        999
+    }
 }
 
 /// The date, the time of day and the UTC offset. The last two may be empty.
@@ -106,7 +143,10 @@ fn split(text: &str, now: &Zoned) -> Option<(jiff::civil::Date, String, String)>
         let parts: Vec<&str> = text[..end].split(['-', '/', '.']).collect();
         // Require the year first. If it came last, the order of day and month would be ambiguous.
         let [year, month, day] = parts[..] else { return None };
-        let year = Some(year).filter(|year| year.len() == 4)?.parse().ok()?;
+        if year.len() != 4 {
+            return None;
+        }
+        let year = year.parse().ok()?;
         let date = jiff::civil::Date::new(year, month.parse().ok()?, day.parse().ok()?).ok()?;
         (date, text.get(end + 1..).unwrap_or(""))
     };
@@ -118,6 +158,10 @@ fn split(text: &str, now: &Zoned) -> Option<(jiff::civil::Date, String, String)>
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn last_ms(text: &str, now: &Zoned) -> Result<i64, TimeError> {
+        edge_ms(text, now, Edge::Last)
+    }
 
     #[test]
     fn a_partial_time_is_rounded_up_to_the_end_of_its_smallest_unit() {
@@ -142,9 +186,9 @@ mod tests {
         }
         for bad in ["", "01/02/2026", "01.02.26", "2026-02-30", "2026-03-01 14", "2:30 pm", "é:é"]
         {
-            assert!(last_ms(bad, &now).unwrap_err().contains("year first"), "{bad}");
+            assert!(last_ms(bad, &now).unwrap_err().to_string().contains("year first"), "{bad}");
         }
-        assert!(last_ms("2026-10-25 02:30:00", &now).unwrap_err().contains("twice"));
+        assert!(last_ms("2026-10-25 02:30:00", &now).unwrap_err().to_string().contains("twice"));
         assert!(instant_ms("1970-01-01T00:00:00.000Z").is_err());
     }
 }

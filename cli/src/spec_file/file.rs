@@ -15,7 +15,7 @@ use super::settings::{Section, Texts, WithSettings};
 use super::{invalid, word};
 use crate::args::{CloudInitArgs, StaticAddressArgs};
 use crate::exit::Failure;
-use crate::parse::{self, DiskArg, ManagedDisk, NicArg};
+use crate::parse::{self, DiskArg, ManagedDisk, NicArg, NicError};
 
 /// The contents of a specification file.
 pub type SpecFile = WithSettings<SpecKeys>;
@@ -130,7 +130,8 @@ impl DiskEntry {
             sector_bytes: self.sector_bytes,
         };
         disk.has_large_sectors().map_err(invalid)?;
-        let (sector_bytes, has_bus) = (disk.sector_bytes, !disk.bus.is_empty());
+        let sector_bytes = if disk.sector_bytes == 0 { None } else { Some(disk.sector_bytes) };
+        let has_bus = !disk.bus.is_empty();
         let arg =
             DiskArg::new(managed, DiskSpec::try_from(disk).map_err(invalid)?).map_err(invalid)?;
         Ok(DiskArg { sector_bytes, has_bus, ..arg })
@@ -161,7 +162,7 @@ impl NicEntry {
         let network = word(network.as_deref(), parse::name)?;
         let is_placed = !bridge.is_empty() || !tap.is_empty() || vlan != 0;
         let bridge = match network {
-            Some(_) if is_placed => return Err(invalid(NicArg::NETWORK_ALONE)),
+            Some(_) if is_placed => return Err(invalid(NicError::ConflictsWithNetwork)),
             Some(_) => NicArg::UNRESOLVED_BRIDGE.to_owned(),
             None => bridge,
         };

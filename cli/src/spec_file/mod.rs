@@ -11,6 +11,7 @@ mod tests;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
+use std::fmt::Display;
 use std::path::Path;
 
 use bellwether_proto::v1;
@@ -25,7 +26,7 @@ use self::file::{DiskEntry, NicEntry, NumberOrText, SpecKeys};
 pub use self::file::{SpecFile, VmState, read_structured};
 use crate::args::{CreateArgs, RuleArgs};
 use crate::exit::{Exit, Failure};
-use crate::parse::{self, DiskArg, DiskSource, NicArg};
+use crate::parse::{self, DiskArg, DiskSource, GroupError, GroupRule, NicArg};
 
 /// The longest path or name in a specification: `PATH_MAX` of Linux, less its NUL.
 const VALUE_BYTES_MAX: usize = 4095;
@@ -93,13 +94,13 @@ impl Draft {
     fn with_stand_ins(&self) -> Spec {
         let mut spec = self.spec.clone();
         let disks = self.disks.iter().map(|it| (it.spec.clone(), it.sector_bytes));
-        let cds = self.cds().into_iter().map(|(_, cd)| (cd, 0));
+        let cds = self.cds().into_iter().map(|(_, cd)| (cd, None));
         for (mut disk, sector_bytes) in disks.chain(cds) {
             if disk.path.as_os_str().is_empty() {
                 disk.path = stand_in_path(spec.disks.len()).into();
             }
             spec.disks.push(disk.clone());
-            spec.set_large_sectors(&disk.path, sector_bytes > 512);
+            spec.set_large_sectors(&disk.path, sector_bytes.is_some_and(|bytes| bytes > 512));
         }
         spec.nics = self.nics.iter().map(|nic| nic.spec.clone()).collect();
         spec
@@ -317,28 +318,39 @@ fn check_lengths(Draft { spec, disks, owners, rules, .. }: &Draft) -> Result<(),
 }
 
 /// Parses a value of the file like one on the command line. An empty value counts as absent.
-fn word<T>(
+fn word<T, E: Display>(
     word: Option<&str>,
-    read: impl Fn(&str) -> Result<T, String>,
+    read: impl Fn(&str) -> Result<T, E>,
 ) -> Result<Option<T>, Failure> {
-    word.filter(|word| !word.is_empty()).map(read).transpose().map_err(Failure::usage)
+    match word {
+        None | Some("") => Ok(None),
+        Some(word) => read(word).map(Some).map_err(|error| Failure::usage(error.to_string())),
+    }
+}
+
+/// Parses a table of groups and their strengths.
+fn groups(
+    table: Option<&BTreeMap<String, String>>,
+    read: fn(&str) -> Result<GroupRule, GroupError>,
+) -> Result<Option<Vec<GroupRule>>, Failure> {
+    let Some(table) = table else { return Ok(None) };
+    let mut rules = Vec::new();
+    for (group, strength) in table {
+        let rule = read(&format!("{group}:{strength}"));
+        rules.push(rule.map_err(|error| Failure::usage(error.to_string()))?);
+    }
+    Ok(Some(rules))
 }
 
 /// Merges the file's rules with the options, which take precedence. Both use the same syntax.
 fn rules(args: &RuleArgs, file: &SpecKeys) -> Result<v1::VmChanges, Failure> {
-    let groups = |groups: &Option<BTreeMap<String, String>>,
-                  read: fn(&str) -> Result<_, String>| {
-        let one = |(group, how): (&String, &String)| read(&format!("{group}:{how}"));
-        let all = groups.as_ref().map(|it| it.iter().map(one).collect::<Result<Vec<_>, _>>());
-        all.transpose().map_err(Failure::usage)
-    };
     let from_file = RuleArgs {
         prefer: file
             .preferred_owners
             .as_ref()
             .map(|all| all.iter().map(NumberOrText::word).collect()),
-        apart: groups(&file.anti_affinity, parse::apart)?,
-        affinity: groups(&file.affinity, parse::affinity)?,
+        apart: groups(file.anti_affinity.as_ref(), parse::apart)?,
+        affinity: groups(file.affinity.as_ref(), parse::affinity)?,
         after: file.start_after.clone(),
     };
     let (given, file) = (args.changes(), from_file.changes());

@@ -91,7 +91,7 @@ fn check_names<'a>(kind: &str, names: impl Iterator<Item = &'a str>) -> Result<(
         if name.is_empty() {
             return Err(Failure::usage(format!("{kind} number {} has no name", index + 1)));
         }
-        parse::name(name).map_err(Failure::usage)?;
+        parse::name(name).map_err(|error| Failure::usage(error.to_string()))?;
         if !seen.insert(name) {
             return Err(Failure::usage(format!("the {kind} `{}` is given twice", excerpt(name))));
         }

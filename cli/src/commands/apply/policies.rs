@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use bellwether_planner::Differences;
 use bellwether_proto::v1;
+use bellwether_types::duration::DurationError;
 use serde::Deserialize;
 
 use super::file::{Presence, Wanted, about};
@@ -13,7 +14,7 @@ use crate::commands::access::require_version_3;
 use crate::commands::backup::{policy, repository};
 use crate::exit::Failure;
 use crate::output::escape;
-use crate::parse;
+use crate::parse::{self, NameError, SizeError, TimeError};
 
 const KIND: &str = "backup policy";
 /// A fixed default, rather than this machine's time zone, so that a file means the same wherever it is applied.
@@ -48,6 +49,23 @@ struct Keep {
     daily: u32,
     weekly: u32,
     monthly: u32,
+}
+
+/// Why an entry does not describe a policy.
+#[derive(Debug, thiserror::Error)]
+enum EntryError {
+    #[error("give `schedule`, and `vms` or `tags`")]
+    Incomplete,
+    #[error("`{key}` needs `{needed}`")]
+    KeyNeeded { key: &'static str, needed: &'static str },
+    #[error(transparent)]
+    Tag(#[from] NameError),
+    #[error(transparent)]
+    TimeZone(#[from] TimeError),
+    #[error(transparent)]
+    Bandwidth(#[from] SizeError),
+    #[error(transparent)]
+    AgentWait(#[from] DurationError),
 }
 
 /// A note for each policy that names no time zone, because the default differs from that of `bell backup policy set`.
@@ -102,7 +120,9 @@ pub async fn plan(cluster: &Cluster, wanted: &Wanted) -> Result<Vec<Step>, Failu
         }
         let existing = existing.iter().find(|policy| policy.name == entry.name);
         let step = step(entry, existing, &vms);
-        steps.extend(step.map_err(|reason| about(KIND, &entry.name, Failure::usage(reason)))?);
+        steps.extend(
+            step.map_err(|error| about(KIND, &entry.name, Failure::usage(error.to_string())))?,
+        );
     }
     Ok(steps)
 }
@@ -113,20 +133,12 @@ fn step(
     entry: &PolicyEntry,
     existing: Option<&v1::BackupPolicy>,
     vms: &BTreeSet<&String>,
-) -> Result<Option<Step>, String> {
+) -> Result<Option<Step>, EntryError> {
     let step = |verb, work| Step::new(verb, KIND, &entry.name, work);
     if entry.state == Presence::Absent {
         return Ok(existing.map(|_| step("delete", Work::DeletePolicy)));
     }
-    if entry.schedule.is_empty() || (entry.vms.is_empty() && entry.tags.is_empty()) {
-        return Err("give `schedule`, and `vms` or `tags`".into());
-    }
-    if entry.copy_keep.is_some() && entry.copy_to.is_empty() {
-        return Err("`copy_keep` needs `copy_to`".into());
-    }
-    if entry.agent_wait.is_some() && entry.test_schedule.is_empty() {
-        return Err("`agent_wait` needs `test_schedule`".into());
-    }
+    check_keys(entry)?;
     let is = existing.cloned().unwrap_or_default();
     let retention = |Keep { last, hourly, daily, weekly, monthly }| v1::Retention {
         last,
@@ -134,6 +146,11 @@ fn step(
         daily,
         weekly,
         monthly,
+    };
+    let copy_keep = if entry.copy_to.is_empty() {
+        None
+    } else {
+        Some(retention(entry.copy_keep.unwrap_or_default()))
     };
     let wanted = v1::BackupPolicy {
         name: entry.name.clone(),
@@ -149,20 +166,19 @@ fn step(
         together: entry.together,
         no_freeze: entry.no_freeze,
         copy_to: entry.copy_to.clone(),
-        copy_keep: (!entry.copy_to.is_empty())
-            .then(|| retention(entry.copy_keep.unwrap_or_default())),
+        copy_keep,
         test_schedule: entry.test_schedule.clone(),
         test_wait_s: entry.agent_wait.as_deref().map_or(Ok(0), parse::whole_seconds)?,
         ..is.clone()
     };
     // The policy may still list the name of a deleted VM. If the applied file creates a new VM of that name, the policy
     // does not cover the new VM until the policy is set again.
-    let uncovered = entry
-        .vms
-        .iter()
-        .filter(|vm| vms.contains(vm) && is.vms.contains(vm) && !is.covered.contains(vm));
-    let mut differences =
-        Differences(uncovered.map(|vm| format!("cover the new VM {vm}")).collect());
+    let mut differences = Differences::default();
+    for vm in &entry.vms {
+        if vms.contains(vm) && is.vms.contains(vm) && !is.covered.contains(vm) {
+            differences.0.push(format!("cover the new VM {vm}"));
+        }
+    }
     Ok(match existing {
         None => {
             let details = [format!("{} ({})", wanted.schedule, wanted.time_zone)];
@@ -176,6 +192,19 @@ fn step(
         }
         Some(_) => None,
     })
+}
+
+fn check_keys(entry: &PolicyEntry) -> Result<(), EntryError> {
+    if entry.schedule.is_empty() || (entry.vms.is_empty() && entry.tags.is_empty()) {
+        return Err(EntryError::Incomplete);
+    }
+    if entry.copy_keep.is_some() && entry.copy_to.is_empty() {
+        return Err(EntryError::KeyNeeded { key: "copy_keep", needed: "copy_to" });
+    }
+    if entry.agent_wait.is_some() && entry.test_schedule.is_empty() {
+        return Err(EntryError::KeyNeeded { key: "agent_wait", needed: "test_schedule" });
+    }
+    Ok(())
 }
 
 fn compare_fields(is: &v1::BackupPolicy, wanted: &v1::BackupPolicy, differences: &mut Differences) {

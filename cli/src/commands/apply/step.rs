@@ -226,7 +226,7 @@ impl VmChange {
         vm::resolve::require_settings(cluster, &hardware.setting_values()).await?;
         let is_revised = hardware.needs_revisions()
             || vm::resolve::is_revised(&edit)
-            || devices.add_disks.iter().any(|it| it.sector_bytes > 512);
+            || devices.add_disks.iter().any(|it| it.sector_bytes.is_some_and(|bytes| bytes > 512));
         vm::resolve::require_revisions(cluster, is_revised).await?;
         if let Some(pool) = pool {
             let request = v1::AssignPoolRequest { vm: id.clone(), pool };

@@ -44,9 +44,10 @@ pub fn read(path: &Path) -> Result<v1::RecoveryPlan, Failure> {
 
 fn plan(text: &str) -> Result<v1::RecoveryPlan, String> {
     let file: PlanFile = from_toml(text).map_err(|error| error.to_string())?;
-    let time_zone = file.time_zone.as_deref().map(parse::time_zone).transpose()?;
+    let time_zone = file.time_zone.as_deref().map(parse::time_zone).transpose();
+    let time_zone = time_zone.map_err(|error| error.to_string())?;
     Ok(v1::RecoveryPlan {
-        name: parse::name(&file.name)?,
+        name: parse::name(&file.name).map_err(|error| error.to_string())?,
         tiers: file.tier.into_iter().map(tier).collect::<Result<_, _>>()?,
         networks: file.networks,
         addresses: file.addresses,

@@ -11,6 +11,7 @@ use bellwether_types::network::Cidr;
 
 use super::checks::Problems;
 use super::host::{Host, Layout};
+use super::not_ready::NotReady;
 use super::run::Run;
 use crate::args::{HostArgs, SetupArgs};
 use crate::client::Cluster;
@@ -129,14 +130,12 @@ pub async fn add_disks(run: &mut Run<'_>, args: &HostArgs) -> Result<(), Failure
             .and_then(|it| dir.reserve(&it, may_erase(args, name)))
             .map_err(refused)?;
         run.wait(Agent, async || {
-            let is_done = dir
-                .disks()
-                .map_err(|it| it.to_string())?
-                .iter()
-                .any(|it| it.uuid == uuid && it.id.is_some());
-            is_done
-                .then_some(())
-                .ok_or_else(|| format!("{name} is not formatted; see `bell storage ceph status`"))
+            let disks = dir.disks().map_err(NotReady::CephDisks)?;
+            if disks.iter().any(|it| it.uuid == uuid && it.id.is_some()) {
+                Ok(())
+            } else {
+                Err(NotReady::Unformatted { device: name.clone() })
+            }
         })
         .await?;
     }

@@ -18,6 +18,7 @@ use super::admin::{self, ADMIN_NAME, CLUSTER_NAME};
 use super::checks::{Problems, check_host, nearest_existing, storage_class};
 use super::console::{self, Console};
 use super::host::{Host, absolute};
+use super::not_ready::NotReady;
 use super::run::{Interrupt, Made, Run};
 use super::services::Services;
 use super::{ceph, conflict, network};
@@ -196,7 +197,7 @@ async fn set_policy(cluster: &Cluster, version: u32) -> Result<(), Failure> {
     let request = v1::SetClusterRequest {
         return_after_drain: Some(true),
         enforce_rules: Some(true),
-        thin_checkpoints: (version >= THIN_VERSION).then_some(true),
+        thin_checkpoints: if version >= THIN_VERSION { Some(true) } else { None },
         host_shutdown: Some("migrate-or-save".into()),
         ..Default::default()
     };
@@ -235,14 +236,12 @@ fn create_cluster(run: &mut Run<'_>, plan: &Plan) -> Result<MemberConfig, Failur
 
 /// Checks that the cluster answers and has the required version. A host that is already set up is exempt from the
 /// version check, because its cluster may be kept at an older version.
-async fn serving(cluster: &Cluster, is_finished: bool) -> Result<v1::ClusterStatus, String> {
-    let status = cluster_status(cluster).await.map_err(reason)?;
+async fn serving(cluster: &Cluster, is_finished: bool) -> Result<v1::ClusterStatus, NotReady> {
+    let status = cluster_status(cluster).await.map_err(NotReady::Request)?;
     if is_finished || status.cluster_version >= VERSION_NEEDED {
         Ok(status)
     } else {
-        Err(format!(
-            "the cluster version is below {VERSION_NEEDED}; see max_cluster_version in controller.toml"
-        ))
+        Err(NotReady::OldClusterVersion { needed: VERSION_NEEDED })
     }
 }
 
@@ -282,26 +281,22 @@ async fn online(
     cluster: &Cluster,
     agent: &MemberConfig,
     is_finished: bool,
-) -> Result<v1::Node, String> {
+) -> Result<v1::Node, NotReady> {
     // Also connect to the agent, because the node's phase could be stale, from before a restart.
     let address = agent.agent_addr();
-    TcpStream::connect(address).await.map_err(|error| format!("{address}: {error}"))?;
-    let nodes = node::all(cluster).await.map_err(reason)?;
+    TcpStream::connect(address).await.map_err(|error| NotReady::Unreachable { address, error })?;
+    let nodes = node::all(cluster).await.map_err(NotReady::Request)?;
     let node = nodes.into_iter().find(|node| node.id == agent.id.0);
-    let node = node.ok_or("the node was removed from the cluster")?;
+    let node = node.ok_or(NotReady::NodeRemoved)?;
     let is_up = matches!(node.phase.as_str(), "online" | "draining" | "maintenance");
     if !is_up || node.heard_ms_ago.is_none() {
-        return Err(format!("the node's phase is {}", node.phase));
+        return Err(NotReady::NodeDown { phase: node.phase });
     }
     if is_finished || !node.capabilities.is_empty() {
         Ok(node)
     } else {
-        Err("the node's capabilities are not recorded yet".to_owned())
+        Err(NotReady::NoCapabilities)
     }
-}
-
-fn reason(failure: Failure) -> String {
-    [vec![failure.message], failure.details].concat().join(" ")
 }
 
 async fn ensure_network(

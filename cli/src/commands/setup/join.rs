@@ -12,6 +12,7 @@ use tonic::Code;
 
 use super::checks::{Problems, check_cluster_storage, check_host};
 use super::host::Host;
+use super::not_ready::NotReady;
 use super::run::{Interrupt, Run};
 use super::services::Services;
 use super::ticket::{self, CONTROLLERS_WANTED, Ticket};
@@ -190,7 +191,7 @@ async fn serve_agent(run: &mut Run<'_>, agent: &MemberConfig) -> Result<(), Fail
     run.start(Agent).await?;
     run.wait(Agent, async || match std::fs::read(&path) {
         Ok(heartbeat) if heartbeat != before => Ok(()),
-        _ => Err("it has not registered, or cannot write its heartbeat to the storage".to_owned()),
+        _ => Err(NotReady::NoHeartbeat),
     })
     .await
 }
@@ -219,7 +220,7 @@ async fn wait_for_controller(run: &mut Run<'_>, controller: &MemberConfig) -> Re
         // being an administrator.
         match client.get_cluster_status(v1::ClusterStatusRequest {}).await {
             Err(status) if status.code() != Code::PermissionDenied => {
-                Err(status.message().to_owned())
+                Err(NotReady::Controller(status))
             }
             _ => Ok(()),
         }

@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::checks::check_cluster_storage;
 use super::host::Host;
+use super::not_ready::NotReady;
 use super::services::Services;
 use super::{admin, conflict, io_failure, network, process};
 use crate::client::{Cluster, RETRY_INTERVAL};
@@ -119,13 +120,13 @@ impl<'a> Run<'a> {
     pub async fn wait<T>(
         &mut self,
         role: MemberRole,
-        probe: impl AsyncFn() -> Result<T, String>,
+        probe: impl AsyncFn() -> Result<T, NotReady>,
     ) -> Result<T, Failure> {
         // Use the longer of the two timeouts. A short `--timeout` still applies, because `Interrupt` enforces it by
         // ending the whole command.
         let limit = self.session.global.timeout.map_or(WAIT_TIMEOUT, |it| it.max(WAIT_TIMEOUT));
         let deadline = Instant::now() + limit;
-        let mut reason = "it does not respond".to_owned();
+        let mut reason = NotReady::NoResponse;
         while let Ok(answer) = timeout_at(deadline, probe()).await {
             self.services.check_alive()?;
             match answer {
@@ -151,9 +152,8 @@ impl<'a> Run<'a> {
         self.start(MemberRole::Agent).await?;
         // Ceph may come to depend on this host's daemons.
         self.keep();
-        let why = |it: Failure| format!("{}; see `bell storage ceph status`", it.message);
-        self.wait(MemberRole::Agent, async || check_cluster_storage(path, cluster).map_err(why))
-            .await
+        let probe = async || check_cluster_storage(path, cluster).map_err(NotReady::CephStorage);
+        self.wait(MemberRole::Agent, probe).await
     }
 
     /// On success, removes the marker file for an unfinished setup. On failure, undoes this run's changes.
