@@ -184,7 +184,7 @@ pub(super) fn check_damage(result: &v1::BackupProgress) -> Result<(), Failure> {
 async fn restore(session: &Session<'_>, args: BackupRestoreArgs) -> Result<(), Failure> {
     let what = format!("restore {}", args.choice.vm);
     let request = v1::RestoreBackupRequest {
-        choice: Some(choice(&args.choice, args.repo.repo.unwrap_or_default())),
+        choice: Some(choice(&args.choice, args.repo.repo)),
         name: args.name.clone().unwrap_or_default(),
         storage: args.storage.unwrap_or_default(),
         start: args.start,
@@ -311,9 +311,14 @@ async fn delete(
     })
 }
 
-fn choice(args: &BackupChoiceArgs, repository: String) -> v1::BackupChoice {
-    let (vm, id) = (args.vm.clone(), args.id.clone().unwrap_or_default());
-    v1::BackupChoice { repository, vm, id, at_ms: args.at.unwrap_or(0), ..Default::default() }
+fn choice(args: &BackupChoiceArgs, repository: Option<String>) -> v1::BackupChoice {
+    v1::BackupChoice {
+        repository: repository.unwrap_or_default(),
+        vm: args.vm.clone(),
+        id: args.id.clone().unwrap_or_default(),
+        at_ms: args.at.unwrap_or(0),
+        ..Default::default()
+    }
 }
 
 /// The given time zone, or this machine's.

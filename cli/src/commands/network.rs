@@ -24,7 +24,7 @@ pub async fn run(session: &Session<'_>, command: NetworkCommand) -> Result<(), F
     let cluster = session.cluster()?;
     match command {
         NetworkCommand::List => {
-            let networks = list(&cluster, "list the networks", "").await?;
+            let networks = all(&cluster).await?;
             let empty = "no networks yet; create one with `bell network create default`";
             session.output.table(&networks.to_json(), &view::table(&networks), empty)
         }
@@ -47,18 +47,22 @@ pub async fn run(session: &Session<'_>, command: NetworkCommand) -> Result<(), F
     }
 }
 
-pub(super) async fn list(
+pub(super) async fn all(cluster: &Cluster) -> Result<Vec<v1::Network>, Failure> {
+    list(cluster, "list the networks", v1::ListNetworksRequest::default()).await
+}
+
+async fn list(
     cluster: &Cluster,
     what: &str,
-    name: &str,
+    request: v1::ListNetworksRequest,
 ) -> Result<Vec<v1::Network>, Failure> {
-    let request = v1::ListNetworksRequest { name: name.to_owned() };
     let call = async |mut client: Networks| client.list_networks(request.clone()).await;
     Ok(cluster.query(what, &Subject::Cluster, call).await?.networks)
 }
 
 async fn get(cluster: &Cluster, name: &str) -> Result<v1::Network, Failure> {
-    let networks = list(cluster, &format!("show network {name}"), name).await?;
+    let request = v1::ListNetworksRequest { name: name.to_owned() };
+    let networks = list(cluster, &format!("show network {name}"), request).await?;
     networks.into_iter().find(|network| network.name == name).ok_or_else(|| {
         Failure::new(Exit::NotFound, format!("there is no network `{name}`"))
             .remedy("`bell network list` shows the networks")
@@ -148,7 +152,9 @@ async fn add_forward(
     vm: &str,
     to_port: u16,
 ) -> Result<(), Failure> {
-    let (request, port) = forward_request(from, vm, to_port);
+    let target =
+        v1::PortForward { vm: vm.to_owned(), to_port: to_port.into(), ..Default::default() };
+    let (request, port) = forward_request(from, target);
     let call = async |mut client: Networks| client.add_port_forward(request.clone()).await;
     let network = cluster.change(&format!("forward {port}"), &Subject::Cluster, call).await?;
     report(session, &network, &format!("Every node forwards {port} to port {to_port} of VM {vm}."))
@@ -159,26 +165,21 @@ async fn remove_forward(
     cluster: &Cluster,
     from: &ForwardedPort,
 ) -> Result<(), Failure> {
-    let (request, port) = forward_request(from, "", 0);
+    let (request, port) = forward_request(from, v1::PortForward::default());
     let call = async |mut client: Networks| client.remove_port_forward(request.clone()).await;
     let network =
         cluster.change(&format!("stop forwarding {port}"), &Subject::Cluster, call).await?;
     report(session, &network, &format!("The nodes no longer forward {port}."))
 }
 
-/// Builds the request for a port forward, and a description of the port.
+/// Builds the request for a port forward, and a description of the port. `target` gives the VM and its port.
 fn forward_request(
     from: &ForwardedPort,
-    vm: &str,
-    to_port: u16,
+    target: v1::PortForward,
 ) -> (v1::PortForwardRequest, String) {
     let protocol = if from.udp { "udp" } else { "tcp" };
-    let forward = v1::PortForward {
-        protocol: protocol.to_owned(),
-        port: from.port.into(),
-        vm: vm.to_owned(),
-        to_port: to_port.into(),
-    };
+    let forward =
+        v1::PortForward { protocol: protocol.to_owned(), port: from.port.into(), ..target };
     let request = v1::PortForwardRequest { network: from.network.clone(), forward: Some(forward) };
     (request, format!("{protocol} port {}", from.port))
 }

@@ -32,7 +32,7 @@ pub async fn run(session: &Session<'_>, command: PoolCommand) -> Result<(), Fail
         }
         PoolCommand::Delete { name, yes } => delete(session, cluster, name, yes).await,
         PoolCommand::Add { name, vm } => {
-            assign(cluster, &vm, &name).await?;
+            assign(cluster, &vm, Some(&name)).await?;
             let json = json!({ "vm": vm, "pool": name });
             session.output.result(&json, || escape(&format!("VM {vm} is in pool {name}")))
         }
@@ -42,7 +42,7 @@ pub async fn run(session: &Session<'_>, command: PoolCommand) -> Result<(), Fail
                 return Err(Failure::new(Exit::Conflict, format!("VM {vm} is not in pool {name}"))
                     .remedy("`bell vm show` shows the pool of a VM"));
             }
-            assign(cluster, &found.id, "").await?;
+            assign(cluster, &found.id, None).await?;
             let json = json!({ "vm": vm, "pool": "" });
             session.output.result(&json, || escape(&format!("VM {vm} has left pool {name}")))
         }
@@ -99,8 +99,10 @@ async fn delete(
     session.output.result(&json!({ "deleted": name }), || format!("pool {} deleted", escape(&name)))
 }
 
-async fn assign(cluster: &Cluster, vm: &str, pool: &str) -> Result<(), Failure> {
-    let request = v1::AssignPoolRequest { vm: vm.to_owned(), pool: pool.to_owned() };
+/// `None` takes the VM out of its pool.
+async fn assign(cluster: &Cluster, vm: &str, pool: Option<&str>) -> Result<(), Failure> {
+    let request =
+        v1::AssignPoolRequest { vm: vm.to_owned(), pool: pool.unwrap_or_default().to_owned() };
     let call = async |mut client: Pools| client.assign_pool(request.clone()).await;
     cluster.change(&format!("change the pool of VM {vm}"), &Subject::Cluster, call).await.map(drop)
 }

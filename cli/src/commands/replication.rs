@@ -87,7 +87,7 @@ async fn first_copy(
             meter.show(&format!("the first copy is waiting: {problem}"), 0, 0)
         }
         tokio::time::sleep(POLL_INTERVAL).await;
-        replication = only(list(cluster, id).await?, "replication", name)?;
+        replication = only(list(cluster, Some(id)).await?, "replication", name)?;
     }
     Ok(replication)
 }
@@ -135,7 +135,7 @@ async fn disable(
     // If the name is that of a VM in a consistency group, the command affects the whole group. Look the group up, so
     // that the prompt and the result can say so.
     let found = if yes || session.output.can_ask() {
-        list(&session.cluster()?, &name).await.unwrap_or_default()
+        list(&session.cluster()?, Some(&name)).await.unwrap_or_default()
     } else {
         Vec::new()
     };
@@ -156,7 +156,7 @@ async fn disable(
 }
 
 async fn status(session: &Session<'_>, name: Option<String>) -> Result<(), Failure> {
-    let all = list(&session.cluster()?, name.as_deref().unwrap_or_default()).await?;
+    let all = list(&session.cluster()?, name.as_deref()).await?;
     let json = all.to_json();
     let Some(name) = name else {
         let empty = "nothing is replicated yet; see `bell replication enable --help`";
@@ -166,8 +166,8 @@ async fn status(session: &Session<'_>, name: Option<String>) -> Result<(), Failu
     session.output.result(&json, || view::replication(&replication))
 }
 
-async fn list(cluster: &Cluster, name: &str) -> Result<Vec<v1::Replication>, Failure> {
-    let request = v1::ListReplicationsRequest { name: name.to_owned() };
+async fn list(cluster: &Cluster, name: Option<&str>) -> Result<Vec<v1::Replication>, Failure> {
+    let request = v1::ListReplicationsRequest { name: name.unwrap_or_default().to_owned() };
     let call = async |mut client: Replications| client.list_replications(request.clone()).await;
     Ok(query(cluster, "show the replication status", call).await?.replications)
 }

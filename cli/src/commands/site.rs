@@ -21,12 +21,12 @@ pub async fn run(session: &Session<'_>, command: SiteCommand) -> Result<(), Fail
         SiteCommand::Invite { name, valid, terms } => invite(session, name, valid, terms).await,
         SiteCommand::Pair { name, token, terms } => pair(session, name, &token, terms).await,
         SiteCommand::List => {
-            let all = list(session, "").await?;
+            let all = list(session, None).await?;
             let empty = "no sites yet; see `bell site --help`";
             session.output.table(&all.to_json(), &view::sites(&all), empty)
         }
         SiteCommand::Show { name } => {
-            show(session, &only(list(session, &name).await?, "site", &name)?)
+            show(session, &only(list(session, Some(&name)).await?, "site", &name)?)
         }
         SiteCommand::Set(args) => set(session, args).await,
         SiteCommand::Remove { name, yes } => {
@@ -112,8 +112,8 @@ fn read_token(argument: &str) -> Result<String, Failure> {
     if text.is_empty() { Err(bad("it is empty".into())) } else { Ok(text) }
 }
 
-async fn list(session: &Session<'_>, name: &str) -> Result<Vec<v1::Site>, Failure> {
-    let request = v1::ListSitesRequest { name: name.to_owned() };
+async fn list(session: &Session<'_>, name: Option<&str>) -> Result<Vec<v1::Site>, Failure> {
+    let request = v1::ListSitesRequest { name: name.unwrap_or_default().to_owned() };
     let call = async |mut client: Sites| client.list_sites(request.clone()).await;
     Ok(query(&session.cluster()?, "list the sites", call).await?.sites)
 }

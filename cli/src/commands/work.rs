@@ -28,9 +28,12 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 pub const CHECK_RECOVERY: &str = "check with `bell replication status`, `bell site list`, `bell dr tests` or \
                                   `bell dr plan reports` before you retry";
 
-/// Prefixes a step with its task's number, which `bell task cancel` takes. A `task` of 0 adds no prefix.
-fn of_task(task: u64, step: &str) -> String {
-    if task == 0 || step.is_empty() { step.to_owned() } else { format!("task {task} {step}") }
+/// Prefixes a step with its task's number, which `bell task cancel` takes.
+fn of_task(task: Option<u64>, step: &str) -> String {
+    match task {
+        Some(id) if !step.is_empty() => format!("task {id} {step}"),
+        _ => step.to_owned(),
+    }
 }
 
 /// The failure of a streaming call that the controller had accepted.

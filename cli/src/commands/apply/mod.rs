@@ -91,7 +91,7 @@ async fn plan(
     let existing = if wanted.networks.is_empty() && !wanted.names_a_network() {
         Vec::new()
     } else {
-        network::list(cluster, "list the networks", "").await?
+        network::all(cluster).await?
     };
     let mut steps = Vec::new();
     for network in &wanted.networks {

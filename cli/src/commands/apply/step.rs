@@ -12,14 +12,23 @@ use crate::exit::{Exit, Failure, Subject};
 use crate::output::escape;
 use crate::spec_file::Draft;
 
-/// Sends one request that changes the cluster. `$on` is a tuple of the cluster, a description of the change, and the
-/// `Subject` that is changed.
+/// Sends one request that changes the cluster. `$on` is a [`Target`].
 macro_rules! call {
     ($on:expr, $client:ty, $rpc:ident, $request:expr) => {{
-        let ((cluster, what, subject), request) = ($on, $request);
+        let Target { cluster, what, subject } = $on;
+        let request = $request;
         let call = async |mut client: $client| client.$rpc(request.clone()).await;
         cluster.change(what, subject, call).await?
     }};
+}
+
+/// Where the requests of a step go, and how their errors describe it.
+#[derive(Clone, Copy)]
+struct Target<'a> {
+    cluster: &'a Cluster,
+    /// The step's name in errors, after "cannot".
+    what: &'a str,
+    subject: &'a Subject,
 }
 
 pub struct Step {
@@ -150,9 +159,10 @@ impl Step {
             "VM" => Subject::Vm(name.clone()),
             _ => Subject::Cluster,
         };
-        let on = (cluster, what.as_str(), &subject);
+        let on = Target { cluster, what: &what, subject: &subject };
         let forward = |it| v1::PortForwardRequest { network: name.clone(), forward: Some(it) };
-        let (vm, mut task) = (self.vm_id.unwrap_or_else(|| name.clone()), 0);
+        let vm = self.vm_id.unwrap_or_else(|| name.clone());
+        let mut tasks = Vec::new();
         let mut growths = Vec::new();
         match self.work {
             Work::CreateNetwork(request) => {
@@ -185,23 +195,24 @@ impl Step {
             }
             Work::ChangeVm(mut change) => {
                 growths = std::mem::take(&mut change.devices.grow_attached);
-                task = change.carry_out(session, on, name, vm, has_changed).await?
+                tasks = change.carry_out(session, on, name, vm, has_changed).await?
             }
             Work::StartVm => {
                 let request = v1::StartVmRequest { vm: vm.clone(), node: String::new() };
-                task = match vm::get(cluster, &vm).await?.state.as_str() {
-                    "saved" => call!(on, Client, restore_vm, request).task,
-                    _ => call!(on, Client, start_vm, request).task,
+                let reply = match vm::get(cluster, &vm).await?.state.as_str() {
+                    "saved" => call!(on, Client, restore_vm, request),
+                    _ => call!(on, Client, start_vm, request),
                 };
+                tasks = vm::task_ids(&reply);
             }
             Work::ShutDownVm => {
-                task = call!(on, Client, shutdown_vm, v1::StopVmRequest { vm }).task
+                let reply = call!(on, Client, shutdown_vm, v1::StopVmRequest { vm });
+                tasks = vm::task_ids(&reply);
             }
             Work::DeleteVm => {
                 call!(on, Client, delete_vm, v1::VmRequest { vm });
             }
         }
-        let tasks = Vec::from_iter((task != 0).then_some(task));
         check_tasks(&session.wait(cluster, &tasks).await?.unwrap_or_default())?;
         grow(cluster, growths, has_changed).await
     }
@@ -212,16 +223,16 @@ impl VmChange {
         self.hardware != v1::HardwareChanges::default() || self.devices.changes_spec()
     }
 
-    /// Changes the VM. Returns the ID of the task that completes the change, or 0 if there is no such task.
+    /// Changes the VM. Returns the ID of the task that completes the change, if there is one.
     async fn carry_out(
         self,
         session: &Session<'_>,
-        on: (&Cluster, &str, &Subject),
+        on: Target<'_>,
         name: String,
         id: String,
         has_changed: &mut bool,
-    ) -> Result<u64, Failure> {
-        let cluster = on.0;
+    ) -> Result<Vec<u64>, Failure> {
+        let cluster = on.cluster;
         let VmChange { mut edit, changes, mut hardware, mut devices, pool } = self;
         vm::resolve::require_settings(cluster, &hardware.setting_values()).await?;
         let is_revised = hardware.needs_revisions()
@@ -243,17 +254,21 @@ impl VmChange {
         }
         grow(cluster, std::mem::take(&mut devices.grow_disks), has_changed).await?;
         let mut created = Vec::new();
-        let changed: Result<u64, Failure> = async {
+        let changed: Result<Vec<u64>, Failure> = async {
             devices.prepare(session, cluster, &name, &mut hardware, &mut created).await?;
             if changes == v1::VmChanges::default() && hardware == Default::default() {
-                return Ok(0);
+                return Ok(Vec::new());
             }
-            let (vm, changes, hardware) = (id.clone(), Some(changes), Some(hardware));
-            let request = v1::SetVmRequest { vm, changes, hardware, name: String::new() };
+            let request = v1::SetVmRequest {
+                vm: id.clone(),
+                changes: Some(changes),
+                hardware: Some(hardware),
+                name: String::new(),
+            };
             let reply = call!(on, Client, set_vm, request);
             *has_changed = true;
             warn(&reply);
-            Ok(reply.task)
+            Ok(vm::task_ids(&reply))
         }
         .await;
         // Delete the new disks after a failure, unless the outcome is unknown: then they may still get attached.

@@ -32,7 +32,7 @@ pub async fn run(session: &Session<'_>, args: BackupExportArgs) -> Result<(), Fa
     let source = Source::open(session, &args.source)?;
     let what = format!("export {}", args.choice.vm);
     let (backup, paths) = cancellable(session, &what, async {
-        let mut reader = Reader::open(&source, &what, choice(&args.choice, String::new())).await?;
+        let mut reader = Reader::open(&source, &what, choice(&args.choice, None)).await?;
         reader.notes.iter().for_each(|note| session.output.warning(note));
         if reader.vm.networks.iter().any(|nic| !nic.firewall.is_empty()) {
             session.output.warning("vm.json cannot hold a quarantine or firewall rules: a VM that is created from it has none");

@@ -34,7 +34,7 @@ pub async fn run(session: &Session<'_>, command: BackupFilesCommand) -> Result<(
     let (source, what) =
         (Source::open(session, &place.source)?, format!("read the backup of {}", wanted.vm));
     let request = v1::GuestFilesRequest {
-        choice: Some(choice(&wanted, place.source.repo.unwrap_or_default())),
+        choice: Some(choice(&wanted, place.source.repo)),
         path,
         filesystem: place.filesystem.unwrap_or_default(),
         after: String::new(),

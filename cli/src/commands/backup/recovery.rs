@@ -41,7 +41,7 @@ pub async fn test(session: &Session<'_>, args: BackupTestArgs) -> Result<(), Fai
     let (what, cluster) =
         (format!("complete the restore test of {}", args.choice.vm), session.cluster()?);
     let request = v1::TestRestoreRequest {
-        choice: Some(choice(&args.choice, args.repo.repo.unwrap_or_default())),
+        choice: Some(choice(&args.choice, args.repo.repo)),
         wait_s: args.agent_wait.unwrap_or(0),
         keep_running: true,
         detach: session.global.detach,

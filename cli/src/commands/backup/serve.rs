@@ -34,7 +34,7 @@ pub async fn run(session: &Session<'_>, args: BackupServeArgs) -> Result<(), Fai
     check_path("--socket", &args.socket)?;
     let source = Source::open(session, &args.source)?;
     let what = format!("read the backup of {}", args.choice.vm);
-    let opening = Reader::open(&source, &what, choice(&args.choice, String::new()));
+    let opening = Reader::open(&source, &what, choice(&args.choice, None));
     let reader = cancellable(session, &what, opening).await?;
     reader.notes.iter().for_each(|note| session.output.warning(note));
     let mut recorded = reader.vm.spec.iter().flat_map(|spec| &spec.disks).zip(&reader.vm.disks);
@@ -53,8 +53,7 @@ pub async fn run(session: &Session<'_>, args: BackupServeArgs) -> Result<(), Fai
     let socket = Socket::bind(&args.socket)?;
     announce(session, &reader.backup, &disks, &args.socket)?;
     // Pin the backup by its ID, so that `--latest` does not select a newer one when the reader is reopened.
-    let pinned =
-        v1::BackupChoice { id: reader.backup.id.clone(), ..choice(&args.choice, String::new()) };
+    let pinned = v1::BackupChoice { id: reader.backup.id.clone(), ..choice(&args.choice, None) };
     let reopen = async || Reader::open(&source, &what, pinned.clone()).await;
     tokio::select! {
         _ = interrupt.wait() => Ok(()),

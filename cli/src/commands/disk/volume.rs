@@ -119,7 +119,7 @@ pub async fn delete(
         Kind::Export => (format!("vm export --delete {name}"), format!("Delete export {name}?")),
     };
     session.confirm(args.yes, &command, &question, &kind.see_list())?;
-    let deleted = remove(&session.cluster()?, kind, &args.name, "").await;
+    let deleted = remove(&session.cluster()?, kind, &args.name, None).await;
     // Replace the cluster's "not found" failure. For an export it advises exporting the VM again, which makes sense for
     // a download but not for a deletion.
     deleted
@@ -128,12 +128,17 @@ pub async fn delete(
     session.output.result(&json, || format!("{word} {} deleted", escape(&args.name)))
 }
 
-/// Deletes a volume. A non-empty `path` selects that exact volume, even if another one has taken its name.
-pub async fn remove(cluster: &Cluster, kind: Kind, name: &str, path: &str) -> Result<(), Failure> {
+/// Deletes a volume. A `path` selects that exact volume, even if another one has taken its name.
+pub async fn remove(
+    cluster: &Cluster,
+    kind: Kind,
+    name: &str,
+    path: Option<&str>,
+) -> Result<(), Failure> {
     let request = v1::VolumeRequest {
         kind: kind.word().into(),
         name: name.to_owned(),
-        path: path.to_owned(),
+        path: path.unwrap_or_default().to_owned(),
     };
     let call = async |mut client: Storages| client.delete_volume(request.clone()).await;
     cluster.change(&format!("delete {} {name}", kind.word()), &Subject::Cluster, call).await?;

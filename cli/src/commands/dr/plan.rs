@@ -27,12 +27,12 @@ pub async fn run(session: &Session<'_>, command: RecoveryPlanCommand) -> Result<
             show(session, &applied)
         }
         RecoveryPlanCommand::List => {
-            let all = list(session, "").await?;
+            let all = list(session, None).await?;
             let empty = "no plans yet; see `bell dr plan apply --help`";
             session.output.table(&all.to_json(), &view::plans(&all), empty)
         }
         RecoveryPlanCommand::Show { name } => {
-            show(session, &only(list(session, &name).await?, "plan", &name)?)
+            show(session, &only(list(session, Some(&name)).await?, "plan", &name)?)
         }
         RecoveryPlanCommand::Delete { name } => delete(session, name).await,
         RecoveryPlanCommand::Run(args) => run_plan(session, &args).await,
@@ -42,8 +42,8 @@ pub async fn run(session: &Session<'_>, command: RecoveryPlanCommand) -> Result<
     }
 }
 
-async fn list(session: &Session<'_>, name: &str) -> Result<Vec<v1::RecoveryPlan>, Failure> {
-    let request = v1::RecoveryPlanRequest { name: name.to_owned() };
+async fn list(session: &Session<'_>, name: Option<&str>) -> Result<Vec<v1::RecoveryPlan>, Failure> {
+    let request = v1::RecoveryPlanRequest { name: name.unwrap_or_default().to_owned() };
     let call = async |mut client: RecoveryPlans| client.list_recovery_plans(request.clone()).await;
     Ok(query(&session.cluster()?, "list the plans", call).await?.plans)
 }

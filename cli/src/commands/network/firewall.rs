@@ -58,7 +58,7 @@ pub async fn vm_firewall(session: &Session<'_>, args: VmFirewallArgs) -> Result<
     let known = vm::get(&cluster, &args.vm).await?;
     let mut nics = known.networks;
     nics.retain(|nic| mac.as_ref().is_none_or(|mac| nic.mac == *mac));
-    let networks = super::list(&cluster, "list the networks", "").await?;
+    let networks = super::all(&cluster).await?;
     if known.quarantined {
         session.output.warning(&format!("{owner} is in quarantine, which overrides its rules"));
     }

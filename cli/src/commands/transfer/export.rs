@@ -82,7 +82,7 @@ pub async fn export(session: &Session<'_>, args: ExportArgs) -> Result<(), Failu
         _ => failure
             .details([format!("the cluster keeps the OVA for a day; `{again}` downloads it")]),
     })?;
-    if let Err(failure) = volume::remove(&cluster, Kind::Export, &name, "").await
+    if let Err(failure) = volume::remove(&cluster, Kind::Export, &name, None).await
         && failure.exit != Exit::NotFound
     {
         let kept = format!("the cluster keeps its copy for a day: {}", failure.message);

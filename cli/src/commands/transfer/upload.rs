@@ -221,7 +221,8 @@ impl<'a> Destination<'a> {
                 return Err(failure);
             }
             retries.note_failure(local.output, "upload", &status);
-            match local.or_cancelled(self.reconnect(&header, upload.task, failure.clone())).await {
+            let task = if upload.task == 0 { None } else { Some(upload.task) };
+            match local.or_cancelled(self.reconnect(&header, task, failure.clone())).await {
                 Ok(Ok(Next::Resume(other, next))) => {
                     if next.offset > upload.offset {
                         retries.note_progress();
@@ -237,11 +238,11 @@ impl<'a> Destination<'a> {
         }
     }
 
-    /// Queries the state of an upload whose request has failed. `task` is 0 if it is unknown.
+    /// Queries the state of an upload whose request has failed. `task` is the upload's task, if that is known.
     async fn reconnect(
         &self,
         header: &v1::UploadHeader,
-        task: u64,
+        task: Option<u64>,
         failure: Failure,
     ) -> Result<Next, Failure> {
         let (client, found) = match until_answered(|| self.find(self.cluster, &header.name)).await {
@@ -252,7 +253,7 @@ impl<'a> Destination<'a> {
         if let Some(upload) = found.own(header) {
             return Ok(Next::Resume(Box::new(client), upload));
         }
-        if task != 0 {
+        if let Some(task) = task {
             let last = Watcher::new(self.cluster, task, Rpc::AwaitTask)
                 .last()
                 .await

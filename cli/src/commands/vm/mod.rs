@@ -164,8 +164,8 @@ async fn show(
 }
 
 /// The task of a reply, if it has one.
-fn task_ids(reply: &v1::VmReply) -> Vec<u64> {
-    Some(reply.task).filter(|id| *id != 0).into_iter().collect()
+pub(super) fn task_ids(reply: &v1::VmReply) -> Vec<u64> {
+    if reply.task == 0 { Vec::new() } else { vec![reply.task] }
 }
 
 /// Waits until the started task has succeeded or failed.

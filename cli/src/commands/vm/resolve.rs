@@ -136,7 +136,7 @@ pub async fn managed_disks(cluster: &Cluster) -> Result<Vec<v1::Volume>, Failure
 }
 
 pub async fn delete_disk(cluster: &Cluster, name: &str, path: &str) -> Result<(), Failure> {
-    volume::remove(cluster, volume::Kind::Disk, name, path).await
+    volume::remove(cluster, volume::Kind::Disk, name, Some(path)).await
 }
 
 pub async fn nic(cluster: &Cluster, arg: &NicArg) -> Result<v1::Nic, Failure> {

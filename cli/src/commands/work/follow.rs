@@ -33,6 +33,7 @@ macro_rules! positions {
         impl<'a> From<&'a v1::$reply> for Position<'a> {
             fn from(reply: &'a v1::$reply) -> Self {
                 let v1::$reply { task, ref step, bytes, total_bytes, done, .. } = *reply;
+                let task = if task == 0 { None } else { Some(task) };
                 Self { task, step, bytes, total_bytes, done }
             }
         }
@@ -48,7 +49,7 @@ pub fn updates<R: Reply>(replies: impl Stream<Item = Result<R, Status>> + 'stati
 /// The fields that all kinds of progress have.
 #[derive(Default, PartialEq, Eq, Debug)]
 struct Position<'a> {
-    task: u64,
+    task: Option<u64>,
     step: &'a str,
     bytes: u64,
     total_bytes: u64,
@@ -64,7 +65,7 @@ impl<'a> Position<'a> {
         let Some(task) = task else { return reply.unwrap_or_default() };
         let (bytes, total_bytes) = disk_progress(task);
         let own = Self { step: &task.activity, bytes, total_bytes, ..Self::default() };
-        Self { task: task.id, done: has_ended(task), ..reply.unwrap_or(own) }
+        Self { task: Some(task.id), done: has_ended(task), ..reply.unwrap_or(own) }
     }
 }
 
@@ -101,8 +102,8 @@ pub struct Follower<'a> {
     /// Stops following at the first update for which this returns true.
     pub is_enough: fn(&v1::TaskProgress) -> bool,
     source: Source,
-    /// The task's number, or 0 until the work has a task.
-    task: u64,
+    /// The task's number, once the work has a task.
+    task: Option<u64>,
     warned: Vec<String>,
 }
 
@@ -129,7 +130,7 @@ impl<'a> Follower<'a> {
             describe_error: None,
             is_enough: |_| false,
             source: Source::Request(updates),
-            task: 0,
+            task: None,
             warned: Vec::new(),
         }
     }
@@ -138,7 +139,11 @@ impl<'a> Follower<'a> {
     pub fn of_task(session: &'a Session<'a>, cluster: &'a Cluster, task: u64) -> Self {
         let source = Source::Task(Box::new(Watcher::new(cluster, task, Rpc::AwaitTask)), None);
         let none = Box::pin(tokio_stream::empty());
-        Self { source, task, ..Self::new(session, Some(cluster), "", &Subject::Cluster, none) }
+        Self {
+            source,
+            task: Some(task),
+            ..Self::new(session, Some(cluster), "", &Subject::Cluster, none)
+        }
     }
 
     /// The last reply of the request, or the failure of the work.
@@ -181,12 +186,16 @@ impl<'a> Follower<'a> {
         loop {
             let update = self.next().await?;
             let Position { task, step, bytes, total_bytes, done } = Position::of(&update);
-            if task != 0 {
+            if task.is_some() {
                 self.task = task;
             }
-            if done && task != 0 && update.task.is_none() && self.session.global.detach {
+            if let Some(id) = task
+                && done
+                && update.task.is_none()
+                && self.session.global.detach
+            {
                 drop(meter);
-                return Err(self.detached());
+                return Err(self.detached(id));
             }
             if done || (self.is_enough)(&update) {
                 return Ok(update);
@@ -212,16 +221,17 @@ impl<'a> Follower<'a> {
                 // `AwaitTask` is used after the request's own stream has failed. If the cluster refuses `AwaitTask`,
                 // report that earlier failure instead.
                 Source::Task(watcher, original) => {
-                    return watcher.next().await.map_err(|failure| {
-                        original.take().filter(|_| failure.exit != Exit::Unknown).unwrap_or(failure)
+                    return watcher.next().await.map_err(|failure| match original.take() {
+                        Some(original) if failure.exit != Exit::Unknown => original,
+                        _ => failure,
                     });
                 }
             };
             let failure = self.failure(&status);
-            let Some(cluster) = self.cluster.filter(|_| self.task != 0) else {
+            let (Some(cluster), Some(id)) = (self.cluster, self.task) else {
                 return Err(failure);
             };
-            let watcher = Watcher::new(cluster, self.task, Rpc::AwaitTask);
+            let watcher = Watcher::new(cluster, id, Rpc::AwaitTask);
             self.source = Source::Task(Box::new(watcher), Some(failure));
         }
     }
@@ -240,15 +250,14 @@ impl<'a> Follower<'a> {
         exit: Exit,
         interrupt: &mut Interrupt,
     ) -> Result<v1::TaskProgress, Failure> {
-        let (what, id) = (self.what, self.task);
-        let mut stopped = cancelled(what, exit);
+        let mut stopped = cancelled(self.what, exit);
         // If the cancelled work is a disaster recovery, part of it may have been done. So `bell` exits with "outcome
         // unknown", as earlier releases did.
         let is_recovery = *self.subject == Subject::Recovery;
         if is_recovery {
             stopped.exit = Exit::Unknown;
         }
-        let Some(cluster) = self.cluster.filter(|_| id != 0) else {
+        let (Some(cluster), Some(id)) = (self.cluster, self.task) else {
             let reason = Status::unknown("stopped waiting, which cancels it unless it is too late");
             return Err(if is_recovery { self.failure(&reason) } else { stopped });
         };
@@ -268,8 +277,8 @@ impl<'a> Follower<'a> {
     }
 
     /// For `--detach`: prints the task's number, and returns the `Failure` that ends the command early.
-    fn detached(&self) -> Failure {
-        let (Session { global, output, .. }, id) = (self.session, self.task);
+    fn detached(&self, id: u64) -> Failure {
+        let Session { global, output, .. } = self.session;
         let shown = output.result(&json!({ "task_id": id }), || id.to_string());
         if !output.is_json() {
             let bell = format!("bell {}task", cluster_options(global));
@@ -285,8 +294,13 @@ impl<'a> Follower<'a> {
 /// The exit code of a command whose task was cancelled by someone else. For compatibility with earlier releases, copies
 /// and backups exit with `Conflict` instead of `Refused`.
 fn exit_if_cancelled(task: &v1::Task) -> Option<Exit> {
-    let is_released = matches!(task.kind.as_str(), "copy" | "backup");
-    task.cancelled.then_some(if is_released { Exit::Conflict } else { Exit::Refused })
+    if !task.cancelled {
+        return None;
+    }
+    match task.kind.as_str() {
+        "copy" | "backup" => Some(Exit::Conflict),
+        _ => Some(Exit::Refused),
+    }
 }
 
 /// Extracts the reply to a long-running request from an update of its task. If there is none, returns the gRPC error
@@ -367,7 +381,8 @@ mod tests {
         let task = update.task.as_mut().unwrap();
         task.activity = "copying".into();
         task.measures = [("disk_bytes".into(), 1), ("disk_total_bytes".into(), 2)].into();
-        let expected = Position { task: 7, step: "copying", bytes: 1, total_bytes: 2, done: false };
+        let expected =
+            Position { task: Some(7), step: "copying", bytes: 1, total_bytes: 2, done: false };
         assert_eq!(Position::of(&update), expected);
         assert!(Position::of(&ended("failed", Code::Internal)).done);
     }
