@@ -163,6 +163,6 @@ impl ReplicationSettingsArgs {
             freeze_interval_s: self.freeze_every,
             require_backups: self.require_backups,
         };
-        (settings != v1::ReplicationSettings::default()).then_some(settings)
+        if settings == v1::ReplicationSettings::default() { None } else { Some(settings) }
     }
 }

@@ -73,5 +73,8 @@ pub enum StorageCommand {
 
 /// Requires an absolute path, because this machine's working directory means nothing on the nodes.
 fn node_directory(text: &str) -> Result<PathBuf, &'static str> {
-    text.starts_with('/').then(|| text.into()).ok_or("give the absolute path that the nodes use")
+    if !text.starts_with('/') {
+        return Err("give the absolute path that the nodes use");
+    }
+    Ok(text.into())
 }

@@ -158,11 +158,14 @@ pub struct Bearer(Option<AsciiMetadataValue>);
 impl Bearer {
     pub fn new(secret: &str) -> Result<Self, Failure> {
         let is_secret = secret.starts_with("bw") && secret.bytes().all(|it| it.is_ascii_graphic());
-        let value = format!("Bearer {secret}").parse::<AsciiMetadataValue>().ok();
-        let mut value = value.filter(|_| is_secret).ok_or_else(|| {
-            Failure::usage("the token is malformed")
-                .remedy("give the whole line that `bell token create` printed; it begins with bwt_")
-        })?;
+        let mut value = match format!("Bearer {secret}").parse::<AsciiMetadataValue>() {
+            Ok(value) if is_secret => value,
+            _ => {
+                return Err(Failure::usage("the token is malformed").remedy(
+                    "give the whole line that `bell token create` printed; it begins with bwt_",
+                ));
+            }
+        };
         value.set_sensitive(true);
         Ok(Self(Some(value)))
     }

@@ -333,17 +333,19 @@ fn time_zone(session: &Session<'_>, given: Option<String>) -> Result<String, Fai
         ));
     }
     let own = TimeZone::system();
-    // A machine without a valid time zone setting runs in UTC.
-    own.iana_name().or(own.is_unknown().then_some("UTC")).map(str::to_owned).ok_or_else(|| {
-        Failure::usage("this machine's time zone has no name")
-            .remedy("add --time-zone, such as --time-zone Europe/Berlin")
-    })
+    match own.iana_name() {
+        Some(name) => Ok(name.to_owned()),
+        // A machine without a valid time zone setting runs in UTC.
+        None if own.is_unknown() => Ok("UTC".to_owned()),
+        None => Err(Failure::usage("this machine's time zone has no name")
+            .remedy("add --time-zone, such as --time-zone Europe/Berlin")),
+    }
 }
 
 /// The value of the variable `TZ`, if it names no known time zone.
 fn invalid_tz() -> Option<String> {
     let value = std::env::var_os("TZ")?;
-    TimeZone::system().is_unknown().then(|| value.to_string_lossy().into_owned())
+    if TimeZone::system().is_unknown() { Some(value.to_string_lossy().into_owned()) } else { None }
 }
 
 fn count(backups: u64) -> String {

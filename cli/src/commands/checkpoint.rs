@@ -23,7 +23,8 @@ pub async fn run(session: &Session<'_>, command: CheckpointCommand) -> Result<()
             session.output.table(&vm.checkpoints.to_json(), &table, &empty)
         }
         CheckpointCommand::Create { vm, name, thin, full } => {
-            create(session, &cluster, &vm, name, (thin || full).then_some(thin)).await
+            let thin = if thin || full { Some(thin) } else { None };
+            create(session, &cluster, &vm, name, thin).await
         }
         CheckpointCommand::Delete { vm, name } => delete(session, &cluster, vm, &name).await,
         CheckpointCommand::Restore(args) => restore(session, &cluster, args).await,
@@ -138,7 +139,9 @@ async fn restore(
         .remedy(format!("run `bell vm stop {}` first", args.vm.vm)));
     }
     // Check the node's name first. Otherwise a typo would be reported only after the VM has stopped.
-    if let Some(node) = args.on.as_ref().filter(|_| args.stop) {
+    if args.stop
+        && let Some(node) = &args.on
+    {
         query_node(cluster, node).await?;
     }
     let known = get(cluster, &args.vm.vm).await?;

@@ -24,8 +24,18 @@ pub fn run(session: &Session<'_>, args: &DemoArgs) -> Result<(), Failure> {
     let directories = directories();
     let demo = find_demo(&directories)?;
     let mut command = Command::new(&demo);
-    command.args(session.output.is_json().then_some("--json")).args(args.keep.then_some("--keep"));
-    command.args(args.dr.then_some("--dr")).args(args.emulate.then_some("--emulate"));
+    if session.output.is_json() {
+        command.arg("--json");
+    }
+    if args.keep {
+        command.arg("--keep");
+    }
+    if args.dr {
+        command.arg("--dr");
+    }
+    if args.emulate {
+        command.arg("--emulate");
+    }
     if let Some(root) = &args.stop {
         command.arg("--stop").arg(root);
     }
@@ -54,17 +64,19 @@ fn find_demo(directories: &[PathBuf]) -> Result<PathBuf, Failure> {
     let (missing, mut packages): (Vec<&str>, Vec<&str>) =
         PROGRAMS.into_iter().filter(|(name, _)| find(name).is_none()).unzip();
     packages.dedup();
-    find(DEMO).filter(|_| missing.is_empty()).ok_or_else(|| {
-        let names = missing.join(", ");
-        Failure::new(Exit::Refused, format!("cannot find {names} beside `bell` or in PATH")).remedy(
-            format!(
-                "install {} from the Debian packages, or run `cargo install --git URL --locked {}` \
+    if missing.is_empty()
+        && let Some(demo) = find(DEMO)
+    {
+        return Ok(demo);
+    }
+    let names = missing.join(", ");
+    Err(Failure::new(Exit::Refused, format!("cannot find {names} beside `bell` or in PATH"))
+        .remedy(format!(
+            "install {} from the Debian packages, or run `cargo install --git URL --locked {}` \
                  with the URL of Bellwether's repository",
-                packages.join(" and "),
-                missing.join(" ")
-            ),
-        )
-    })
+            packages.join(" and "),
+            missing.join(" ")
+        )))
 }
 
 #[cfg(test)]

@@ -32,8 +32,12 @@ pub async fn validate_live(
 /// A live check with its times in words.
 pub fn finding(check: &v1::LiveCheck) -> v1::Finding {
     let v1::LiveCheck { node, check, verdict, mut text, total_ms, outage_us } = check.clone();
-    text.extend((total_ms > 0).then(|| format!("; took {total_ms} ms")));
-    text.extend((outage_us > 0).then(|| format!(", downtime {:.1} ms", outage_us as f64 / 1000.0)));
+    if total_ms > 0 {
+        text.push_str(&format!("; took {total_ms} ms"));
+    }
+    if outage_us > 0 {
+        text.push_str(&format!(", downtime {:.1} ms", outage_us as f64 / 1000.0));
+    }
     v1::Finding { node, check, verdict, text }
 }
 

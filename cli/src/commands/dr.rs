@@ -58,9 +58,15 @@ async fn switchover(
 async fn failover(session: &Session<'_>, args: &FailoverArgs) -> Result<(), Failure> {
     let PointArgs { of, at, number, frozen } = &args.point;
     let mut command = format!("dr failover {}{}", shell_word(&of.name), options(*at, *frozen));
-    command.extend(number.map(|number| format!(" --point {number}")));
-    command.extend(args.no_start.then_some(" --no-start"));
-    command.extend(args.force.then_some(" --force"));
+    if let Some(number) = number {
+        command.push_str(&format!(" --point {number}"));
+    }
+    if args.no_start {
+        command.push_str(" --no-start");
+    }
+    if args.force {
+        command.push_str(" --force");
+    }
     let what = format!("fail over {}", of.name);
     let attempt = async |dry_run: bool| {
         let point = Some(choice(&args.point));

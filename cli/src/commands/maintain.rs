@@ -116,15 +116,23 @@ fn check_obstacles(plan: &v1::MaintenancePlan) -> Result<(), Failure> {
 
 /// The command line, for the hint to repeat it with `--yes`.
 fn words(args: &MaintainArgs) -> String {
-    let words = [
-        Some("cluster maintain".to_owned()),
-        args.run.as_ref().map(|name| format!("--run {name}")),
-        args.reboot.then(|| "--reboot".into()),
-        args.resume.then(|| "--resume".into()),
-        (!args.nodes.is_empty()).then(|| format!("--nodes {}", args.nodes.join(","))),
-        args.step_timeout.map(|time| format!("--step-timeout {}s", time.as_secs().max(1))),
-    ];
-    words.into_iter().flatten().collect::<Vec<_>>().join(" ")
+    let mut words = vec!["cluster maintain".to_owned()];
+    if let Some(name) = &args.run {
+        words.push(format!("--run {name}"));
+    }
+    if args.reboot {
+        words.push("--reboot".into());
+    }
+    if args.resume {
+        words.push("--resume".into());
+    }
+    if !args.nodes.is_empty() {
+        words.push(format!("--nodes {}", args.nodes.join(",")));
+    }
+    if let Some(time) = args.step_timeout {
+        words.push(format!("--step-timeout {}s", time.as_secs().max(1)));
+    }
+    words.join(" ")
 }
 
 fn duration_ms(plan: &v1::MaintenancePlan) -> u64 {
@@ -152,7 +160,7 @@ fn plan_text(plan: &v1::MaintenancePlan) -> String {
             _ if host.leader => "leader",
             _ => "",
         };
-        let of_vms = |ms| time((host.migration_ms > 0).then_some(ms));
+        let of_vms = |ms| if host.migration_ms > 0 { time(Some(ms)) } else { time(None) };
         let (migrations, downtime) = (of_vms(host.migration_ms), of_vms(host.downtime_ms));
         let (name, vms) = (host.node.clone(), host.vms.to_string());
         table.row(vec![name, vms, migrations, downtime, time(host.command_ms), note.into()]);

@@ -57,7 +57,9 @@ fn table(vms: &[v1::VmProtection]) -> Table {
     };
     let mut header = vec!["VM", "FAILOVER", "BACKUP", "REPLICATION"];
     let has_standbys = vms.iter().flat_map(|vm| &vm.standby).any(|it| it.state != "off");
-    header.extend(has_standbys.then_some("STANDBY"));
+    if has_standbys {
+        header.push("STANDBY");
+    }
     let mut table = Table::new(&header);
     for vm in vms {
         let cells = [vm.vm.clone()].into_iter().chain(statuses(vm).map(|it| cell(it.1)));

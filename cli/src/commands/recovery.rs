@@ -145,7 +145,12 @@ fn restore(session: &Session<'_>, args: ClusterRestoreArgs) -> Result<(), Failur
     {
         command.arg(format!("--{port}-port={number}"));
     }
-    command.args(args.yes.then_some("--yes")).args(session.output.is_json().then_some("--json"));
+    if args.yes {
+        command.arg("--yes");
+    }
+    if session.output.is_json() {
+        command.arg("--json");
+    }
     command.arg("--").arg(&args.backup).env("BELLWETHER_RECOVERY_KEY", key);
     // A host that replaces a lost one may have no context.
     if let Ok(all) = session.contexts().and_then(|file| file.load())

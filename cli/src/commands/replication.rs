@@ -93,11 +93,16 @@ async fn first_copy(
 }
 
 async fn set(session: &Session<'_>, args: ReplicationSetArgs) -> Result<(), Failure> {
+    let witness = match args.witness {
+        // In the request, an empty name removes the witness.
+        None if args.no_witness => Some(String::new()),
+        given => given,
+    };
     let request = v1::EditReplicationRequest {
         name: args.of.name,
         settings: args.settings.settings(),
         paused: None,
-        witness: args.witness.or(args.no_witness.then(String::new)),
+        witness,
         compare: args.compare,
     };
     let replication = edit(session, "change", request).await?;
@@ -129,9 +134,13 @@ async fn disable(
 ) -> Result<(), Failure> {
     let (name, force) = (request.name.clone(), request.force);
     let word = shell_word(&name);
-    let flags = [(force, " --force"), (request.site_lost, " --site-lost")];
-    let flags: String = flags.iter().filter_map(|(is_set, flag)| is_set.then_some(*flag)).collect();
-    let command = format!("replication disable {word}{flags}");
+    let mut command = format!("replication disable {word}");
+    if force {
+        command.push_str(" --force");
+    }
+    if request.site_lost {
+        command.push_str(" --site-lost");
+    }
     // If the name is that of a VM in a consistency group, the command affects the whole group. Look the group up, so
     // that the prompt and the result can say so.
     let found = if yes || session.output.can_ask() {

@@ -127,8 +127,11 @@ async fn set(session: &Session<'_>, args: SiteSetArgs) -> Result<(), Failure> {
         bytes_per_s: args.limit,
         storages: args.map_storage.into_iter().collect(),
         networks: args.map_network.into_iter().collect(),
-        only_mapped_networks: (args.only_mapped_networks || args.all_networks)
-            .then_some(args.only_mapped_networks),
+        only_mapped_networks: if args.only_mapped_networks || args.all_networks {
+            Some(args.only_mapped_networks)
+        } else {
+            None
+        },
     };
     let call = async |mut client: Sites| client.edit_site(request.clone()).await;
     show(session, &change(&session.cluster()?, &what, call).await?)

@@ -80,14 +80,20 @@ fn describe_result(last: &v1::TaskProgress) -> (Value, String) {
     let done =
         vm::task_summary(&task).unwrap_or(escape(&format!("task {} ({subject}) is done", task.id)));
     let Some(work) = &last.work else { return (Value::Null, done) };
-    let text = work.move_notes.iter().fold(done, |text, note| format!("{text}\n{}", escape(note)));
-    let text = work.volume.as_ref().map_or(text, |it| volume::summary(it, "created"));
-    let export = work.volume.as_ref().filter(|it| it.kind == "export");
-    let command = export.map(|it| transfer::download_command(&it.name));
-    (
-        work.to_json(),
-        command.map_or(text.clone(), |it| format!("{text}\n  Download it within a day: {it}")),
-    )
+    let Some(volume) = &work.volume else {
+        let mut text = done;
+        for note in &work.move_notes {
+            text.push('\n');
+            text.push_str(&escape(note));
+        }
+        return (work.to_json(), text);
+    };
+    let mut text = volume::summary(volume, "created");
+    if volume.kind == "export" {
+        let command = transfer::download_command(&volume.name);
+        text.push_str(&format!("\n  Download it within a day: {command}"));
+    }
+    (work.to_json(), text)
 }
 
 fn check_result(last: &v1::TaskProgress) -> Result<(), Failure> {

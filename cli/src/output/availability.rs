@@ -19,10 +19,12 @@ pub fn banner(suspensions: &[v1::FailoverSuspension], now_ms: u64) -> String {
         ("", until) => format!("FAILOVER AND FENCING ARE SUSPENDED {until}"),
         (vm, until) => format!("FAILOVER IS SUSPENDED for VM {vm} {until}"),
     };
+    let mut lines: Vec<String> = suspensions.iter().take(LINES_MAX).map(line).collect();
     let more = suspensions.len().saturating_sub(LINES_MAX);
-    let more = (more > 0).then(|| format!("and for {more} more VMs; see `bell vm list`"));
-    let lines = suspensions.iter().take(LINES_MAX).map(line).chain(more);
-    lines.map(|line| format!("{}\n", escape(&line))).collect()
+    if more > 0 {
+        lines.push(format!("and for {more} more VMs; see `bell vm list`"));
+    }
+    lines.into_iter().map(|line| format!("{}\n", escape(&line))).collect()
 }
 
 pub fn balance_plan(plan: &v1::BalancePlan) -> String {
@@ -40,9 +42,12 @@ pub fn balance_plan(plan: &v1::BalancePlan) -> String {
     for it in &plan.moves {
         moves.row([&it.vm, &it.source, &it.destination, &it.reason].map(String::clone).into());
     }
-    let moves = (!moves.is_empty()).then(|| moves.render(None));
-    let parts = [Some(nodes.render(None)), moves, verdict(plan)];
-    parts.into_iter().flatten().collect::<Vec<_>>().join("\n\n")
+    let mut parts = vec![nodes.render(None)];
+    if !moves.is_empty() {
+        parts.push(moves.render(None));
+    }
+    parts.extend(verdict(plan));
+    parts.join("\n\n")
 }
 
 fn verdict(plan: &v1::BalancePlan) -> Option<String> {

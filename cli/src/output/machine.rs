@@ -22,8 +22,12 @@ pub fn vms(vms: &[v1::Vm]) -> Table {
     let has_tags = vms.iter().any(|vm| !vm.tags.is_empty());
     let mut header = vec!["NAME", "STATE", "DESIRED", "NODE", "MEMORY", "VCPUS", "ADDRESS"];
     let has_pools = vms.iter().any(|vm| !vm.pool.is_empty());
-    header.extend(has_pools.then_some("POOL"));
-    header.extend(has_tags.then_some("TAGS"));
+    if has_pools {
+        header.push("POOL");
+    }
+    if has_tags {
+        header.push("TAGS");
+    }
     header.push("NOTE");
     let mut table = Table::new(&header);
     for vm in vms {
@@ -37,18 +41,37 @@ pub fn vms(vms: &[v1::Vm]) -> Table {
             spec.vcpus.to_string(),
             ip_addresses(vm).next().map_or_else(|| "-".to_owned(), |first| first.to_string()),
         ];
-        row.extend(has_pools.then(|| or_dash(&vm.pool)));
-        row.extend(has_tags.then(|| or_dash(&tags(vm).join(","))));
-        let suspended = vm.failover_suspension.as_ref().map(|_| "failover suspended".to_owned());
-        let standby = vm.standby.iter().filter(|it| !matches!(&*it.state, "ready" | "waiting"));
-        let exposed = standby.map(|it| format!("standby {}", it.state));
-        let violated = vm.violations.iter().map(|it| format!("violates {}", it.text));
-        let notes = [note(vm)].into_iter().chain(violated).chain(suspended).chain(exposed);
-        let notes = notes.filter(|note| !note.is_empty());
-        row.push(notes.collect::<Vec<_>>().join("; "));
+        if has_pools {
+            row.push(or_dash(&vm.pool));
+        }
+        if has_tags {
+            row.push(or_dash(&tags(vm).join(",")));
+        }
+        row.push(all_notes(vm));
         table.row(row);
     }
     table
+}
+
+/// The cell `NOTE` of a VM.
+fn all_notes(vm: &v1::Vm) -> String {
+    let mut notes = Vec::new();
+    let first = note(vm);
+    if !first.is_empty() {
+        notes.push(first);
+    }
+    for violation in &vm.violations {
+        notes.push(format!("violates {}", violation.text));
+    }
+    if vm.failover_suspension.is_some() {
+        notes.push("failover suspended".to_owned());
+    }
+    if let Some(standby) = &vm.standby
+        && !matches!(standby.state.as_str(), "ready" | "waiting")
+    {
+        notes.push(format!("standby {}", standby.state));
+    }
+    notes.join("; ")
 }
 
 /// A VM's IP addresses. Some come from the untrusted guest, so values that do not parse as an address are left out.
@@ -368,18 +391,32 @@ fn default_mac(vm_id: &str, index: u8) -> String {
 
 /// A NIC's network, bridge or tap, its addresses and its non-default options.
 fn nic_notes(nic: &v1::Nic, mac: String, attached: &v1::NicNetwork) -> String {
-    let note = |is_new: bool, text: String| is_new.then_some(text);
-    let notes = [
-        note(!mac.is_empty(), mac),
-        note(!attached.address.is_empty(), attached.address.clone()),
-        note(nic.model == "e1000", "e1000".into()),
-        note(nic.vlan > 0, format!("VLAN {}", nic.vlan)),
-        note(nic.mbit_s > 0, format!("{} Mbit/s", nic.mbit_s)),
-        note(nic.spoofing == "allow", "allows spoofing".into()),
-        note(nic.isolated, "isolated".into()),
-        note(nic.link == "down", "link down".into()),
-    ];
-    let notes = notes.into_iter().flatten().collect::<Vec<_>>().join(", ");
+    let mut notes = Vec::new();
+    if !mac.is_empty() {
+        notes.push(mac);
+    }
+    if !attached.address.is_empty() {
+        notes.push(attached.address.clone());
+    }
+    if nic.model == "e1000" {
+        notes.push("e1000".into());
+    }
+    if nic.vlan > 0 {
+        notes.push(format!("VLAN {}", nic.vlan));
+    }
+    if nic.mbit_s > 0 {
+        notes.push(format!("{} Mbit/s", nic.mbit_s));
+    }
+    if nic.spoofing == "allow" {
+        notes.push("allows spoofing".into());
+    }
+    if nic.isolated {
+        notes.push("isolated".into());
+    }
+    if nic.link == "down" {
+        notes.push("link down".into());
+    }
+    let notes = notes.join(", ");
     let place = match (attached.network.as_str(), nic.tap.as_str()) {
         ("", "") => nic.bridge.clone(),
         ("", tap) => format!("tap {tap}"),
@@ -390,22 +427,38 @@ fn nic_notes(nic: &v1::Nic, mac: String, attached: &v1::NicNetwork) -> String {
 
 /// A disk's format and its non-default options.
 fn disk_notes(disk: &v1::Disk) -> String {
-    let note = |is_new: bool, text: String| is_new.then_some(text);
-    let limit = |most: u32, unit| note(most > 0, format!("{most} {unit}"));
-    let notes = [
-        Some(disk.format.clone()),
-        note(is_encrypted(&disk.path), "encrypted".into()),
-        note(disk.bus == "sata", "SATA".into()),
-        note(disk.sector_bytes > 512, format!("{}-byte sectors", disk.sector_bytes)),
-        note(disk.read_only, "read-only".into()),
-        note(!disk.serial.is_empty(), format!("serial {}", disk.serial)),
-        note(disk.on_error == "report", "reports errors".into()),
-        note(disk.discard == "ignore", "ignores discards".into()),
-        note(disk.cache == "host", "cached by the host".into()),
-        limit(disk.mib_s, "MiB/s"),
-        limit(disk.iops, "IOPS"),
-    ];
-    notes.into_iter().flatten().collect::<Vec<_>>().join(", ")
+    let mut notes = vec![disk.format.clone()];
+    if is_encrypted(&disk.path) {
+        notes.push("encrypted".into());
+    }
+    if disk.bus == "sata" {
+        notes.push("SATA".into());
+    }
+    if disk.sector_bytes > 512 {
+        notes.push(format!("{}-byte sectors", disk.sector_bytes));
+    }
+    if disk.read_only {
+        notes.push("read-only".into());
+    }
+    if !disk.serial.is_empty() {
+        notes.push(format!("serial {}", disk.serial));
+    }
+    if disk.on_error == "report" {
+        notes.push("reports errors".into());
+    }
+    if disk.discard == "ignore" {
+        notes.push("ignores discards".into());
+    }
+    if disk.cache == "host" {
+        notes.push("cached by the host".into());
+    }
+    if disk.mib_s > 0 {
+        notes.push(format!("{} MiB/s", disk.mib_s));
+    }
+    if disk.iops > 0 {
+        notes.push(format!("{} IOPS", disk.iops));
+    }
+    notes.join(", ")
 }
 
 /// The names of these nodes, or the ID for an unknown node.

@@ -14,12 +14,12 @@ pub(super) fn measures(task: &v1::Task, show: fn(&str, u64) -> (&str, String)) -
     let rank = |name: &str| {
         DOWNTIME_PHASES.iter().position(|part| *part == name).unwrap_or(DOWNTIME_PHASES.len())
     };
-    let mut parts: Vec<(&str, String)> = task
-        .measures
-        .iter()
-        .filter(|(key, _)| *key != "outage_us")
-        .map(|(key, value)| show(key, *value))
-        .collect();
+    let mut parts = Vec::new();
+    for (key, value) in &task.measures {
+        if key != "outage_us" {
+            parts.push(show(key, *value));
+        }
+    }
     // The sort is stable, so unranked measurements stay in key order.
     parts.sort_by_key(|(name, _)| rank(name));
     parts.into_iter().map(|(name, value)| format!("{} {value}", label(name))).collect()
@@ -89,10 +89,13 @@ pub fn disk_progress(task: &v1::Task) -> (u64, u64) {
 /// What a task of long work is doing now, with its progress in percent if that is known. `None` if the task reports no
 /// activity.
 pub(super) fn activity(task: &v1::Task) -> Option<String> {
+    if task.activity.is_empty() {
+        return None;
+    }
     let (bytes, total_bytes) = disk_progress(task);
     let percent = (u128::from(bytes.min(total_bytes)) * 100).checked_div(total_bytes.into());
     let percent = percent.map(|percent| format!(": {percent} %")).unwrap_or_default();
-    (!task.activity.is_empty()).then(|| format!("{}{percent}", task.activity))
+    Some(format!("{}{percent}", task.activity))
 }
 
 /// The progress of a memory or disk copy, to append to its step's name. Empty if nothing is known.

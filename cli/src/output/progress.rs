@@ -26,7 +26,7 @@ pub struct Progress {
 
 impl Progress {
     pub fn new(output: &Output) -> Self {
-        let bars = output.stderr_is_terminal().then(MultiProgress::new);
+        let bars = if output.stderr_is_terminal() { Some(MultiProgress::new()) } else { None };
         Self { bars, tasks: BTreeMap::new() }
     }
 

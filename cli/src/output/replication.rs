@@ -12,9 +12,13 @@ pub fn replications(replications: &[v1::Replication]) -> Table {
     let header = ["NAME", "ROLE", "SITE", "STATE", "RPO", "OBJECTIVE", "BACKLOG", "LINK", "NOTE"];
     let mut table = Table::new(&header);
     for it in replications {
-        let unready = (it.failover_readiness == "not_ready")
-            .then(|| format!("not ready: {}", it.failover_problem));
-        let problem = Some(it.problem.clone()).filter(|problem| !problem.is_empty()).or(unready);
+        let problem = if !it.problem.is_empty() {
+            Some(it.problem.clone())
+        } else if it.failover_readiness == "not_ready" {
+            Some(format!("not ready: {}", it.failover_problem))
+        } else {
+            None
+        };
         table.row(vec![
             it.name.clone(),
             it.role.clone(),

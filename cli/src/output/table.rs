@@ -229,7 +229,9 @@ fn quarantine(node: &v1::Node) -> String {
 pub fn tasks(tasks: &[v1::Task], now_ms: u64) -> Table {
     let has_subjects = tasks.iter().any(|task| !task.subject.is_empty());
     let mut columns = vec!["ID", "KIND", "VM", "STEP", "OUTCOME", "STARTED", "DURATION"];
-    columns.extend(has_subjects.then_some("SUBJECT"));
+    if has_subjects {
+        columns.push("SUBJECT");
+    }
     columns.push("ERROR");
     let mut table = Table::new(&columns);
     for task in tasks {
@@ -242,7 +244,9 @@ pub fn tasks(tasks: &[v1::Task], now_ms: u64) -> Table {
             ago(task.created_at_ms, now_ms),
             took(task, now_ms),
         ];
-        row.extend(has_subjects.then(|| or_dash(&task.subject)));
+        if has_subjects {
+            row.push(or_dash(&task.subject));
+        }
         row.push(task.error.clone());
         table.row(row);
     }

@@ -62,27 +62,38 @@ impl Draft {
             self.spec.ext.secure_boot = self.os.is_some_and(Os::has_secure_boot);
         }
         if let Some((bus, model)) = self.os.map(Os::devices) {
-            self.disks.iter_mut().filter(|it| !it.has_bus).for_each(|it| it.spec.options.bus = bus);
-            self.nics
-                .iter_mut()
-                .filter(|it| !it.has_model)
-                .for_each(|it| it.spec.options.model = model);
+            for disk in &mut self.disks {
+                if !disk.has_bus {
+                    disk.spec.options.bus = bus;
+                }
+            }
+            for nic in &mut self.nics {
+                if !nic.has_model {
+                    nic.spec.options.model = model;
+                }
+            }
         }
         let whole = self.with_stand_ins();
         if self.machine.is_none() && whole.pc_feature().is_some() {
             self.spec.options.hardware.machine = MachineType::Pc1;
         }
-        self.spec.ext.revision =
-            self.revision.or(whole.revised_feature().map(|_| Revision::Second)).unwrap_or_default();
+        self.spec.ext.revision = match self.revision {
+            Some(revision) => revision,
+            None if whole.revised_feature().is_some() => Revision::Second,
+            None => Revision::default(),
+        };
         Ok(())
     }
 
     /// Each CD, and its disk specification for a place after the VM's other disks. The path is empty for an image.
     pub fn cds(&self) -> Vec<(&v1::Cdrom, DiskSpec)> {
-        let disks = self.disks.iter().enumerate();
-        let mut taken = Vec::from_iter(disks.map(|(index, disk)| disk.spec.slot_at(index)));
-        let cds = self.cdroms.iter().zip(["", SECOND_CD_SERIAL]).filter_map(|(cdrom, serial)| {
-            let cdrom = cdrom.as_ref()?;
+        let mut taken = Vec::new();
+        for (index, disk) in self.disks.iter().enumerate() {
+            taken.push(disk.spec.slot_at(index));
+        }
+        let mut cds = Vec::new();
+        for (cdrom, serial) in self.cdroms.iter().zip(["", SECOND_CD_SERIAL]) {
+            let Some(cdrom) = cdrom else { continue };
             let mut cd = DiskSpec { read_only: true, ..DiskSpec::raw(&cdrom.path) };
             (cd.options.bus, cd.options.serial) = (DiskBus::Cdrom, serial.into());
             if taken.contains(&taken.len()) {
@@ -90,8 +101,8 @@ impl Draft {
                 cd.options.slot = free.and_then(|slot| u8::try_from(slot).ok());
             }
             taken.push(cd.slot_at(taken.len()));
-            Some((cdrom, cd))
-        });
-        cds.collect()
+            cds.push((cdrom, cd));
+        }
+        cds
     }
 }

@@ -8,7 +8,6 @@ mod ssh_keys;
 #[cfg(test)]
 mod tests;
 
-use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -81,10 +80,10 @@ impl Draft {
     /// Runs the checks that need no cluster. Failing here gives the exit code for a wrong command line.
     fn check(&self) -> Result<(), Failure> {
         let mut names = BTreeSet::new();
-        if let Some(name) =
-            self.disks.iter().filter_map(DiskArg::name).find(|it| !names.insert(*it))
-        {
-            return Err(invalid(format!("the disk `{name}` is given twice")));
+        for name in self.disks.iter().filter_map(DiskArg::name) {
+            if !names.insert(name) {
+                return Err(invalid(format!("the disk `{name}` is given twice")));
+            }
         }
         self.with_stand_ins().validate().map_err(invalid)?;
         check_lengths(self)
@@ -285,7 +284,7 @@ fn edit(
     if let Some(it) = &edit.monitor {
         check_monitor_limits(it.interval_s, it.failures, it.start_period_s).map_err(invalid)?;
     }
-    Ok(Some(edit).filter(|edit| *edit != v1::EditVmRequest::default()))
+    if edit == v1::EditVmRequest::default() { Ok(None) } else { Ok(Some(edit)) }
 }
 
 /// A list on the command line replaces that of the file.
@@ -299,22 +298,36 @@ fn invalid(error: impl ToString) -> Failure {
 
 /// Refuses overlong values here. Otherwise the cluster would refuse them, and quote them in full in its error.
 fn check_lengths(Draft { spec, disks, owners, rules, .. }: &Draft) -> Result<(), Failure> {
-    let disks = disks.iter().map(|disk| &disk.spec.path);
-    let paths = spec.kernel.iter().chain(&spec.initrd).chain(disks).map(|it| it.to_string_lossy());
-    let names = owners
-        .iter()
-        .chain(rules.preferred_owners.iter().flat_map(|list| &list.nodes))
-        .chain(rules.start_after.iter().flat_map(|list| &list.vms))
-        .chain(
-            rules.anti_affinity.iter().chain(&rules.affinity).flat_map(|list| list.groups.keys()),
-        );
-    match paths.chain(names.map(Cow::from)).find(|value| value.len() > VALUE_BYTES_MAX) {
-        Some(value) => Err(Failure::usage(format!(
-            "`{}` is too long; the limit for a path or name is {VALUE_BYTES_MAX} bytes",
-            excerpt(&value)
-        ))),
-        None => Ok(()),
+    for path in spec.kernel.iter().chain(&spec.initrd) {
+        check_length(&path.to_string_lossy())?;
     }
+    for disk in disks {
+        check_length(&disk.spec.path.to_string_lossy())?;
+    }
+    let mut names: Vec<&String> = owners.iter().collect();
+    if let Some(list) = &rules.preferred_owners {
+        names.extend(&list.nodes);
+    }
+    if let Some(list) = &rules.start_after {
+        names.extend(&list.vms);
+    }
+    for list in rules.anti_affinity.iter().chain(&rules.affinity) {
+        names.extend(list.groups.keys());
+    }
+    for name in names {
+        check_length(name)?;
+    }
+    Ok(())
+}
+
+fn check_length(value: &str) -> Result<(), Failure> {
+    if value.len() > VALUE_BYTES_MAX {
+        return Err(Failure::usage(format!(
+            "`{}` is too long; the limit for a path or name is {VALUE_BYTES_MAX} bytes",
+            excerpt(value)
+        )));
+    }
+    Ok(())
 }
 
 /// Parses a value of the file like one on the command line. An empty value counts as absent.

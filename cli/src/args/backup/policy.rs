@@ -108,11 +108,15 @@ fn retention(text: &str) -> Result<v1::Retention, &'static str> {
             "monthly" => &mut keep.monthly,
             _ => return Err(FORM),
         };
-        *field = count.trim().parse().ok().filter(|_| *field == 0).ok_or(FORM)?;
+        if *field != 0 {
+            return Err(FORM);
+        }
+        *field = count.trim().parse().map_err(|_| FORM)?;
     }
-    (keep != v1::Retention::default())
-        .then_some(keep)
-        .ok_or("give a count above 0, or leave the option out to keep all")
+    if keep == v1::Retention::default() {
+        return Err("give a count above 0, or leave the option out to keep all");
+    }
+    Ok(keep)
 }
 
 #[derive(Args, Debug)]
@@ -144,6 +148,6 @@ impl RetentionArgs {
             weekly: self.keep_weekly.unwrap_or(0),
             monthly: self.keep_monthly.unwrap_or(0),
         };
-        (keep != v1::Retention::default()).then_some(keep)
+        if keep == v1::Retention::default() { None } else { Some(keep) }
     }
 }

@@ -46,10 +46,14 @@ pub async fn login(session: &Session<'_>, args: LoginArgs) -> Result<(), Failure
     check_context_name(&all, &name)?;
     let token = match &args.token_file {
         Some(path) => Some(read_secret(session, "token", Some(path))?.trim().to_owned()),
-        None => token_in_environment().filter(|_| args.user.is_none() && !args.password_stdin),
+        None if args.user.is_some() || args.password_stdin => None,
+        None => token_in_environment(),
     };
     match token {
-        Some(token) => (login.user, login.secret) = (String::new(), token),
+        Some(token) => {
+            login.user = String::new();
+            login.secret = token;
+        }
         None => with_password(session, &args, &mut login, connect).await?,
     }
     let who = current_session(&connect(Bearer::new(&login.secret)?)).await?;
@@ -79,7 +83,7 @@ fn earlier_login(
     url: Option<&str>,
 ) -> Result<Option<(String, Login, Vec<SocketAddr>)>, Failure> {
     let address = url.map(host_and_port).transpose()?;
-    let wanted = named.or(all.current.as_deref().filter(|_| url.is_none()));
+    let wanted = if named.is_none() && url.is_none() { all.current.as_deref() } else { named };
     let mut logins = all.contexts.iter().filter_map(|(name, context)| {
         Some((name.clone(), Login::load(&context.identity).ok()??, context.endpoints.clone()))
     });
@@ -143,7 +147,8 @@ async fn with_password(
     let user = args.user.clone().or(earlier).or_else(|| session.output.question("User:"));
     let user = user
         .ok_or_else(|| Failure::usage("no user is given").remedy("give --user, or --token-file"))?;
-    let password = read_secret(session, "password", args.password_stdin.then_some(Path::new("-")))?;
+    let source = if args.password_stdin { Some(Path::new("-")) } else { None };
+    let password = read_secret(session, "password", source)?;
     let send = async |code: String| {
         let request = v1::LoginRequest {
             user: user.clone(),

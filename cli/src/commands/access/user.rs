@@ -36,7 +36,7 @@ pub async fn user(session: &Session<'_>, command: UserCommand) -> Result<(), Fai
             session.output.result(&to_json(&user), || sheet(&user).render())
         }
         UserCommand::Set { name, description, disable, enable, remove_totp } => {
-            let disabled = (disable || enable).then_some(disable);
+            let disabled = if disable || enable { Some(disable) } else { None };
             edit(
                 session,
                 v1::EditUserRequest { name, password: None, description, disabled, remove_totp },

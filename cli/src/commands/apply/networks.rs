@@ -64,9 +64,11 @@ pub fn plan(entry: &NetworkEntry, existing: &[v1::Network]) -> Result<Vec<Step>,
     }
     let invalid = |reason: String| about("network", name, Failure::usage(reason));
     let request = request(entry).map_err(invalid)?;
-    let rules =
-        entry.firewall.iter().map(|rule| rule.parse::<FirewallRule>().map(|it| it.to_string()));
-    let rules = rules.collect::<Result<Vec<_>, _>>().map_err(|error| invalid(error.to_string()))?;
+    let mut rules = Vec::new();
+    for text in &entry.firewall {
+        let rule = text.parse::<FirewallRule>().map_err(|error| invalid(error.to_string()))?;
+        rules.push(rule.to_string());
+    }
 
     let filter = filter_change(entry, existing).map_err(invalid)?;
 

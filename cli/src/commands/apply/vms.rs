@@ -85,13 +85,16 @@ fn deletion(name: &str, vm: &v1::Vm) -> Result<Vec<Step>, Failure> {
             "let the VM run until it is complete, or run `bell vm delete {name} --delete-disks`"
         )));
     }
-    let stop =
-        (vm.desired == "running").then(|| Step::new("shut down", "VM", name, Work::ShutDownVm));
+    let mut steps = Vec::new();
+    if vm.desired == "running" {
+        steps.push(Step::new("shut down", "VM", name, Work::ShutDownVm).on_vm(Some(vm.id.clone())));
+    }
     let ties = ties(vm, &Devices::removing(removals(&translate::plan_without_devices(vm))));
     let delete = Step::new("delete", "VM", name, Work::DeleteVm)
         .with(["its disks are kept".into()])
         .tied(ties);
-    Ok(stop.into_iter().chain([delete]).map(|step| step.on_vm(Some(vm.id.clone()))).collect())
+    steps.push(delete.on_vm(Some(vm.id.clone())));
+    Ok(steps)
 }
 
 /// The VM's specification, with the changes that wait for its next stop.
@@ -183,9 +186,13 @@ fn describe_change(plan: &Plan, draft: &Draft, vm: &v1::Vm) -> Vec<String> {
 /// Describes a new VM, without its disks and NICs.
 fn summary(draft: &Draft) -> Vec<String> {
     let mut lines = vec![format!("{} vCPUs, {} MiB", draft.spec.vcpus, draft.spec.memory_mib)];
-    lines.extend(draft.encrypt.then(|| "encrypt: true".into()));
+    if draft.encrypt {
+        lines.push("encrypt: true".into());
+    }
     lines.extend(draft.os.map(|os| format!("os: {os}")));
-    lines.extend(draft.spec.ext.secure_boot.then(|| "secure_boot: true".into()));
+    if draft.spec.ext.secure_boot {
+        lines.push("secure_boot: true".into());
+    }
     lines.extend(
         draft.cdroms.iter().flatten().map(|cd| format!("insert CD {}{}", cd.image, cd.path)),
     );

@@ -158,23 +158,33 @@ fn specification(vm: &v1::BackedUpVm, directory: &Path) -> Value {
         }
     }
     let rules = rules.clone().unwrap_or_default();
-    let restarts = format!("{}/{}s", rules.restarts_max, rules.restarts_period_s);
-    let heartbeat = format!("{heartbeat_restart_s}s");
-    let cpu_limit = format!("{cpu_limit_percent}%");
+    let affinity = if rules.affinity.is_empty() { None } else { Some(&rules.affinity) };
+    let restarts = match rules.restarts_max {
+        0 => None,
+        count => Some(format!("{count}/{}s", rules.restarts_period_s)),
+    };
+    let heartbeat = match *heartbeat_restart_s {
+        0 => None,
+        seconds => Some(format!("{seconds}s")),
+    };
+    let cpu_limit = match *cpu_limit_percent {
+        0 => None,
+        percent => Some(format!("{percent}%")),
+    };
     for (key, value) in [
-        ("affinity", json!((!rules.affinity.is_empty()).then_some(&rules.affinity))),
+        ("affinity", json!(affinity)),
         ("anti_affinity", json!(rules.anti_affinity)),
         ("start_after", json!(rules.start_after)),
-        ("restarts", json!((rules.restarts_max > 0).then_some(restarts))),
+        ("restarts", json!(restarts)),
         ("pre_copy", json!(rules.pre_copy)),
         ("downtime_ms", json!(rules.downtime_ms)),
         ("arbiter", json!(arbiter)),
         ("description", json!(description)),
-        ("heartbeat_restart", json!((*heartbeat_restart_s > 0).then_some(heartbeat))),
+        ("heartbeat_restart", json!(heartbeat)),
         ("cpu_weight", json!(cpu_weight)),
         ("monitor", json!(monitor.as_ref().map(monitor_entry))),
         ("fault_tolerance", json!(fault_tolerance)),
-        ("cpu_limit", json!((*cpu_limit_percent > 0).then_some(cpu_limit))),
+        ("cpu_limit", json!(cpu_limit)),
     ] {
         file[key] = value;
     }

@@ -27,14 +27,19 @@ pub async fn copy(session: &Session<'_>, args: BackupCopyArgs) -> Result<(), Fai
 }
 
 pub fn copied(result: &v1::BackupProgress) -> String {
-    let tables = [
-        (!result.backups.is_empty()).then(|| view::backups(&result.backups)),
-        (!result.damaged.is_empty()).then(|| view::damage(&result.damaged)),
-    ];
-    match String::from_iter(tables.into_iter().flatten().map(|it| it.render(None) + "\n")) {
-        none if none.is_empty() => "no backup is missing".into(),
-        tables => format!("{tables}{} copied", count(result.backup_count)),
+    let mut tables = String::new();
+    if !result.backups.is_empty() {
+        tables += &view::backups(&result.backups).render(None);
+        tables.push('\n');
     }
+    if !result.damaged.is_empty() {
+        tables += &view::damage(&result.damaged).render(None);
+        tables.push('\n');
+    }
+    if tables.is_empty() {
+        return "no backup is missing".into();
+    }
+    format!("{tables}{} copied", count(result.backup_count))
 }
 
 pub async fn test(session: &Session<'_>, args: BackupTestArgs) -> Result<(), Failure> {

@@ -132,8 +132,11 @@ fn as_text(bytes: &[u8]) -> Option<String> {
         bytes.contains(&0) && !matches!(bytes, [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [0, 0, ..]);
     let is_mostly_ascii = text.chars().filter(char::is_ascii).count() * 2 > text.chars().count();
     let has_controls = text.contains(|it: char| it.is_control() && it != '\n' && it != '\t');
+    if has_controls || (is_guessed && !is_mostly_ascii) {
+        return None;
+    }
     let lines: Vec<&str> = text.trim().lines().map(str::trim).collect();
-    (!has_controls && (is_mostly_ascii || !is_guessed)).then(|| lines.join("\n"))
+    Some(lines.join("\n"))
 }
 
 /// Reads only the certificates from a PEM file. The cluster displays this text, and the file may also hold a private

@@ -12,8 +12,10 @@ use crate::output::{ToJson, escape};
 
 /// The new rules; `None` if they are only to be shown.
 fn replacement(args: &FirewallRuleArgs) -> Option<Vec<String>> {
-    (args.clear || !args.rules.is_empty())
-        .then(|| args.rules.iter().map(ToString::to_string).collect())
+    if !args.clear && args.rules.is_empty() {
+        return None;
+    }
+    Some(args.rules.iter().map(ToString::to_string).collect())
 }
 
 async fn set(

@@ -23,7 +23,7 @@ pub async fn run(
     if args.return_vms {
         check_supported(cluster).await?;
     }
-    let return_vms = (args.return_vms || args.no_return).then_some(args.return_vms);
+    let return_vms = if args.return_vms || args.no_return { Some(args.return_vms) } else { None };
     // Before resuming the node, get the list of the VMs that are due to return to it. The reply to the resume may no
     // longer list them all, because the cluster may already have given up on returning one.
     let drained = get(cluster, &args.node).await?.returning_vms;

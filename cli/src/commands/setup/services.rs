@@ -38,10 +38,14 @@ impl Services {
 
     pub fn check_installed(&self, role: MemberRole) -> Result<(), Failure> {
         if self.uses_systemd {
-            return has_unit(role).then_some(()).ok_or_else(|| {
-                Failure::new(Exit::Refused, format!("the unit {} is missing or masked", name(role)))
-                    .remedy(format!("install the package {0}, or unmask its unit", name(role)))
-            });
+            if has_unit(role) {
+                return Ok(());
+            }
+            return Err(Failure::new(
+                Exit::Refused,
+                format!("the unit {} is missing or masked", name(role)),
+            )
+            .remedy(format!("install the package {0}, or unmask its unit", name(role))));
         }
         require_program(&name(role), role)?;
         match role {
@@ -120,18 +124,19 @@ impl Services {
     /// Returns advice on how to stop this host's services, and how to start them again with `bell VERB`. Returns `None`
     /// if systemd manages them.
     pub fn advice(&self, verb: &str, roles: &[MemberRole]) -> Option<String> {
+        if self.uses_systemd {
+            return None;
+        }
         let pid_file = |role: &MemberRole| shell_word(process::pid_file(&self.layout, *role));
         let pid_files: Vec<_> = roles.iter().map(pid_file).collect();
-        (!self.uses_systemd).then(|| {
-            format!(
-                "The services run as plain processes, and will not start at boot. Their logs are in {}.\n\
+        Some(format!(
+            "The services run as plain processes, and will not start at boot. Their logs are in {}.\n\
                  \x20 to stop them (VMs keep running):  kill $(cat {})\n\
                  \x20 to start them again:              {}",
-                shell_word(&self.layout.base),
-                pid_files.join(" "),
-                self.layout.command(verb),
-            )
-        })
+            shell_word(&self.layout.base),
+            pid_files.join(" "),
+            self.layout.command(verb),
+        ))
     }
 }
 

@@ -120,8 +120,12 @@ fn update_contexts(session: &Session<'_>, edits: &[Edit]) -> Result<(), Failure>
 /// know about may remain in the list.
 fn update_endpoints(context: &mut Context, Edit { old, new, .. }: &Edit) {
     let addresses = |config: &MemberConfig| -> Vec<SocketAddr> {
-        let own = (config.role == MemberRole::Controller).then(|| config.api_addr());
-        own.into_iter().chain(config.controllers.iter().map(|it| it.api_addr())).collect()
+        let mut addresses = Vec::new();
+        if config.role == MemberRole::Controller {
+            addresses.push(config.api_addr());
+        }
+        addresses.extend(config.controllers.iter().map(|it| it.api_addr()));
+        addresses
     };
     let (before, after) = (addresses(old), addresses(new));
     context.endpoints.retain(|it| after.contains(it) || !before.contains(it));

@@ -32,8 +32,11 @@ impl Ticket {
     /// Reads the argument, or standard input if it is `-`.
     pub fn read(argument: &str) -> Result<Self, Failure> {
         let text = if argument == "-" { read_stdin()? } else { argument.to_owned() };
-        let host_token = HostToken::is_meant(&text).then(|| text.parse::<HostToken>()).transpose();
-        let host_token = host_token.map_err(|error| member_failure(&error))?;
+        let host_token = if HostToken::is_meant(&text) {
+            Some(text.parse::<HostToken>().map_err(|error| member_failure(&error))?)
+        } else {
+            None
+        };
         let text = host_token.as_ref().map_or(text, |token| token.agent_token.clone());
         let join_token = text.parse::<JoinToken>().map_err(bad_token)?;
         if join_token.role == Role::Admin {
@@ -46,7 +49,8 @@ impl Ticket {
     pub fn token(&self, role: MemberRole) -> Option<&str> {
         match &self.host_token {
             Some(token) if role == Controller => Some(&token.controller_token),
-            _ => (self.join_token.role == Role::from(role)).then_some(&self.text),
+            _ if self.join_token.role == Role::from(role) => Some(&self.text),
+            _ => None,
         }
     }
 
@@ -118,15 +122,20 @@ pub fn roles(
         return Err(Failure::usage("--controller needs a token that admits a controller")
             .remedy("create one with `bell cluster join-token`"));
     }
-    let is_agent = is_offered(Agent) || host.agent.is_some();
-    let roles = [is_agent.then_some(Agent), is_controller.then_some(Controller)];
-    match roles {
-        [None, None] => Err(Failure::usage("a token is required").remedy(
+    let mut roles = Vec::new();
+    if is_offered(Agent) || host.agent.is_some() {
+        roles.push(Agent);
+    }
+    if is_controller {
+        roles.push(Controller);
+    }
+    if roles.is_empty() {
+        return Err(Failure::usage("a token is required").remedy(
             "create one with `bell cluster join-token` on the cluster's first host, and give it as \
              an argument, as `-` for standard input, or in BELLWETHER_JOIN_TOKEN",
-        )),
-        _ => Ok(roles.into_iter().flatten().collect()),
+        ));
     }
+    Ok(roles)
 }
 
 fn read_stdin() -> Result<String, Failure> {

@@ -91,8 +91,9 @@ fn check_name(name: &str) -> Result<(), Failure> {
     let is_valid = name.len() <= NAME_LEN_MAX
         && name.starts_with(|first: char| first.is_ascii_alphanumeric())
         && name.chars().all(|it| it.is_ascii_alphanumeric() || it == '-');
-    is_valid.then_some(()).ok_or_else(|| {
-        Failure::usage(format!("`{}` is not a valid name for the VM", excerpt(name)))
-            .remedy(format!("give --name with up to {NAME_LEN_MAX} letters, digits and hyphens"))
-    })
+    if is_valid {
+        return Ok(());
+    }
+    Err(Failure::usage(format!("`{}` is not a valid name for the VM", excerpt(name)))
+        .remedy(format!("give --name with up to {NAME_LEN_MAX} letters, digits and hyphens")))
 }

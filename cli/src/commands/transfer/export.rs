@@ -36,9 +36,11 @@ pub async fn export(session: &Session<'_>, args: ExportArgs) -> Result<(), Failu
     } else if !session.global.detach || from.is_some() {
         return Err(Failure::usage("give the file to write with --to"));
     }
-    to.iter().try_for_each(|to| check_path("--to", to))?;
-    let partial =
-        to.as_ref().map(|to| create_partial(to).map_err(|it| unwritable(to, &it))).transpose()?;
+    let mut partial = None;
+    if let Some(to) = &to {
+        check_path("--to", to)?;
+        partial = Some(create_partial(to).map_err(|error| unwritable(to, &error))?);
+    }
     let cluster = session.cluster()?;
     let vm = match &vm {
         Some(vm) => vm::get(&cluster, vm).await?,
@@ -88,7 +90,7 @@ pub async fn export(session: &Session<'_>, args: ExportArgs) -> Result<(), Failu
         let kept = format!("the cluster keeps its copy for a day: {}", failure.message);
         session.output.warning(&kept);
     }
-    let disks = vm.spec.is_some().then(|| vm.hard_disks().count());
+    let disks = if vm.spec.is_some() { Some(vm.hard_disks().count()) } else { None };
     let json = json!({ "vm": vm_name, "path": to, "bytes": bytes, "disks": disks });
     session.output.result(&json, || {
         escape(&format!("{title} exported to {} ({})", to.display(), describe(bytes)))

@@ -363,7 +363,7 @@ fn send(
 /// position.
 fn trim(at: u64, data: &[u8], offset: u64) -> Option<(u64, &[u8])> {
     let rest = data.get(usize::try_from(offset.saturating_sub(at)).ok()?..)?;
-    (!rest.is_empty()).then_some((at.max(offset), rest))
+    if rest.is_empty() { None } else { Some((at.max(offset), rest)) }
 }
 
 /// Whether a retry may succeed after a request that began at `offset` has failed with this status.

@@ -124,7 +124,9 @@ pub(super) async fn conclude(
     reply.notes.iter().for_each(|note| session.output.warning(note));
     let tasks = task_ids(&reply);
     let mut vm = reply.vm.unwrap_or_default();
-    if let Some(why) = why_not_live(&vm).filter(|_| tasks.is_empty()) {
+    if tasks.is_empty()
+        && let Some(why) = why_not_live(&vm)
+    {
         session.output.note(&escape(&why));
     }
     let Some(ended) = session.wait(cluster, &tasks).await? else {
@@ -132,7 +134,9 @@ pub(super) async fn conclude(
     };
     if let Some(task) = ended.first() {
         vm = get(cluster, &vm.id).await.unwrap_or(vm);
-        if let Some(last) = task.log.last().filter(|_| !vm.next_changes.is_empty()) {
+        if !vm.next_changes.is_empty()
+            && let Some(last) = task.log.last()
+        {
             session.output.note(&escape(&last.text));
         }
     }
@@ -144,14 +148,15 @@ pub(super) async fn conclude(
 fn why_not_live(vm: &v1::Vm) -> Option<String> {
     let states = [VmState::Saved, VmState::Restoring, VmState::Starting, VmState::Unknown];
     let state = states.into_iter().find(|it| it.as_str() == vm.state)?;
-    (!vm.next_changes.is_empty()).then(|| {
-        format!(
-            "the state of VM {} is {}, so its pending changes cannot be applied live; they apply at its next \
+    if vm.next_changes.is_empty() {
+        return None;
+    }
+    Some(format!(
+        "the state of VM {} is {}, so its pending changes cannot be applied live; they apply at its next \
              stop, or repeat a change of a disk or NIC once it runs",
-            name_of(vm),
-            state.as_str()
-        )
-    })
+        name_of(vm),
+        state.as_str()
+    ))
 }
 
 pub async fn disk(session: &Session<'_>, command: DiskCommand) -> Result<(), Failure> {

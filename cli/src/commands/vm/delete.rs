@@ -54,12 +54,12 @@ pub async fn delete(
     let has_disks = vms.iter().any(|vm| !vm.managed_disks.is_empty() || !vm.checkpoints.is_empty());
     let doomed =
         if delete_disks && has_disks { unshared_disks(&cluster, &vms).await? } else { Vec::new() };
-    confirm(session, args, &vms, delete_disks.then_some(&doomed))?;
+    let to_delete = if delete_disks { Some(doomed.as_slice()) } else { None };
+    confirm(session, args, &vms, to_delete)?;
     let (mut deletions, mut gone) = (Vec::new(), Vec::new());
     for vm in &vms {
         let name = single.unwrap_or(name_of(vm));
-        let failure =
-            delete_vm(&cluster, name, vm, delete_disks.then_some(&doomed), &mut gone).await.err();
+        let failure = delete_vm(&cluster, name, vm, to_delete, &mut gone).await.err();
         let (name, is_deleted) = (name.to_owned(), failure.is_none());
         deletions.push(Deletion { name, is_deleted, failure, ..Deletion::default() });
     }
@@ -220,8 +220,9 @@ impl Deletion {
     }
 
     fn json(&self) -> Value {
+        let deleted = if self.is_deleted { Some(&self.name) } else { None };
         json!({
-            "deleted": self.is_deleted.then_some(&self.name),
+            "deleted": deleted,
             "deleted_disks": self.deleted_disks, "kept_disks": self.kept_disks,
         })
     }

@@ -229,5 +229,8 @@ pub(super) fn task_summary(task: &v1::Task) -> Option<String> {
     if task.kind == "migrate" && task.step != "release" {
         return Some(migration(task));
     }
-    task.kind.ends_with("checkpoint").then(|| checkpoint_summary(task))
+    if task.kind.ends_with("checkpoint") {
+        return Some(checkpoint_summary(task));
+    }
+    None
 }

@@ -249,7 +249,8 @@ async fn send_all(cluster: &Cluster, verb: &Verb, members: &mut [Member]) {
         };
         match reply {
             Ok(reply) => {
-                (member.task_ids, member.vm) = (task_ids(&reply), reply.vm.unwrap_or_default())
+                member.task_ids = task_ids(&reply);
+                member.vm = reply.vm.unwrap_or_default();
             }
             Err(failure) => {
                 is_reachable = failure.exit != Exit::Unreachable;

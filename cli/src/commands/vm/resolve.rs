@@ -43,12 +43,16 @@ pub async fn create_request(
     }
     if draft.os.is_some() {
         // The cluster would replace an empty bus or model with that of the operating system.
-        let words = spec
-            .disks
-            .iter_mut()
-            .map(|it| &mut it.bus)
-            .chain(spec.nics.iter_mut().map(|it| &mut it.model));
-        words.filter(|it| it.is_empty()).for_each(|it| *it = "virtio".into());
+        for disk in &mut spec.disks {
+            if disk.bus.is_empty() {
+                disk.bus = "virtio".into();
+            }
+        }
+        for nic in &mut spec.nics {
+            if nic.model.is_empty() {
+                nic.model = "virtio".into();
+            }
+        }
         spec.hardware.get_or_insert_default();
     }
     spec.machine_revision = draft.revision.map_or(0, |it| it.number());

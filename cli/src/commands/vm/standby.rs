@@ -27,7 +27,7 @@ pub async fn protect(session: &Session<'_>, args: ProtectArgs) -> Result<(), Fai
         return session.output.result(&plan.to_json(), || standby::plan(&plan));
     }
     let vm = get_to(cluster, "protect", &args.vm).await?;
-    let current = vm.standby.is_some().then_some(vm.fault_tolerance);
+    let current = if vm.standby.is_some() { Some(vm.fault_tolerance) } else { None };
     let policy = args.when_outrun.or(current).unwrap_or_else(|| "slow-down".into());
     let mut vm = set(session, cluster, &args.vm, policy).await?;
     if !session.global.no_wait {

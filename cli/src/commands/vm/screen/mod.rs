@@ -73,8 +73,13 @@ pub async fn send_keys(session: &Session<'_>, args: &SendKeysArgs) -> Result<(),
     for request in requests {
         let call = async |mut client: Screens| client.send_keys(request.clone()).await;
         let reply = cluster.change(&what, &Subject::Vm(args.vm.clone()), call).await;
-        let earlier = (sent > 0).then(|| format!("{sent} earlier keystrokes have been sent"));
-        sent += reply.map_err(|failure| failure.details(earlier))?.keystrokes;
+        match reply {
+            Ok(reply) => sent += reply.keystrokes,
+            Err(failure) if sent == 0 => return Err(failure),
+            Err(failure) => {
+                return Err(failure.details([format!("{sent} earlier keystrokes have been sent")]));
+            }
+        }
     }
     session.output.result(&json!({ "vm": args.vm, "keystrokes": sent }), String::new)
 }
@@ -91,9 +96,10 @@ fn read_text() -> Result<String, Failure> {
 /// Builds and checks all requests before any is sent, so that a mistake near the end does not leave half a command
 /// typed.
 fn requests(args: &SendKeysArgs, text: &str) -> Result<Vec<v1::SendKeysRequest>, Failure> {
-    let delay_ms = u32::try_from(args.delay.as_millis()).ok();
-    let delay_ms = delay_ms.filter(|ms| (1..=DELAY_MAX_MS).contains(ms));
-    let delay_ms = delay_ms.ok_or_else(|| Failure::usage("--delay must be from 1ms to 1s"))?;
+    let delay_ms = match u32::try_from(args.delay.as_millis()) {
+        Ok(ms) if (1..=DELAY_MAX_MS).contains(&ms) => ms,
+        _ => return Err(Failure::usage("--delay must be from 1ms to 1s")),
+    };
     keys::type_text(text).map_err(|error| Failure::usage(error.to_string()))?;
     for key in &args.keys {
         keys::parse_chord(key).map_err(|error| {
@@ -106,10 +112,14 @@ fn requests(args: &SendKeysArgs, text: &str) -> Result<Vec<v1::SendKeysRequest>,
     let request = |keys, text| v1::SendKeysRequest { vm: args.vm.clone(), keys, text, delay_ms };
     let count = (REQUEST_MS / delay_ms) as usize;
     let characters = Vec::from_iter(text.replace("\r\n", "\n").chars());
-    let typed = characters.chunks(count).map(|part| request(Vec::new(), part.iter().collect()));
-    Ok(typed
-        .chain(args.keys.chunks(count).map(|part| request(part.to_vec(), String::new())))
-        .collect())
+    let mut requests = Vec::new();
+    for part in characters.chunks(count) {
+        requests.push(request(Vec::new(), part.iter().collect()));
+    }
+    for part in args.keys.chunks(count) {
+        requests.push(request(part.to_vec(), String::new()));
+    }
+    Ok(requests)
 }
 
 #[cfg(test)]
