@@ -185,8 +185,9 @@ impl Cluster {
 
     /// A copy without the deadline, for cleaning up when `--timeout` may have run out.
     pub fn without_deadline(&self) -> Self {
-        let (endpoints, tls, bearer) =
-            (self.endpoints.clone(), self.tls.clone(), self.bearer.clone());
+        let endpoints = self.endpoints.clone();
+        let tls = self.tls.clone();
+        let bearer = self.bearer.clone();
         Self { endpoints, tls, renewal: None, bearer, deadline: None, days_to_renewal: None }
     }
 
@@ -200,7 +201,8 @@ impl Cluster {
     }
 
     pub fn connection(&self, endpoint: SocketAddr, times: ChannelTimes) -> Connection {
-        let (tls, server) = (self.tls.clone(), ServerIdentity::AnyController);
+        let tls = self.tls.clone();
+        let server = ServerIdentity::AnyController;
         InterceptedService::new(
             connect_channel_with(endpoint, tls, server, times),
             self.bearer.clone(),
@@ -306,7 +308,8 @@ impl<'a> Attempts<'a> {
 
     /// Returns the next controller to try, and the deadline for that attempt.
     async fn next(&mut self) -> Result<(SocketAddr, Instant), Failure> {
-        let (what, all) = (self.what, self.endpoints.len());
+        let what = self.what;
+        let all = self.endpoints.len();
         if self.reasons.len() == all || (self.answering > 0 && !self.has_time()) {
             if self.answering == 0 {
                 let describe = if Instant::now() < self.until { unreachable } else { out_of_time };
@@ -320,7 +323,8 @@ impl<'a> Attempts<'a> {
             if !self.has_time() {
                 return Err(leaderless(what, self.answering, all, &self.reasons));
             }
-            (self.reasons, self.answering) = (Vec::new(), 0);
+            self.reasons = Vec::new();
+            self.answering = 0;
         }
         Ok((self.endpoints[self.reasons.len()], self.share()))
     }

@@ -86,7 +86,8 @@ pub async fn wait_for_tasks(
 }
 
 fn left(ids: &[u64]) -> Failure {
-    let (noun, list) = (if ids.len() == 1 { "task" } else { "tasks" }, join(ids));
+    let noun = if ids.len() == 1 { "task" } else { "tasks" };
+    let list = join(ids);
     Failure::new(
         Exit::Unknown,
         format!("stopped waiting; {noun} {list} will continue in the background"),
@@ -215,7 +216,8 @@ impl Watcher {
             }
         };
         let Some(first) = stream.next().await.transpose()? else { return Ok(None) };
-        (self.stream, self.too_old) = (Some(stream), None);
+        self.stream = Some(stream);
+        self.too_old = None;
         Ok(Some(first))
     }
 

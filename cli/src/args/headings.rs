@@ -21,7 +21,8 @@ const DESCRIPTION_COLUMN: usize = NAME_WIDTH + 4;
 
 /// Replaces the list of commands in the help of `bell`.
 pub fn add(bell: Command) -> Command {
-    let (header, literal) = (bell.get_styles().get_header(), bell.get_styles().get_literal());
+    let header = bell.get_styles().get_header();
+    let literal = bell.get_styles().get_literal();
     // Create the `help` command here, because clap adds its own only later.
     let help = Command::new("help").about("Print this message or the help of a command");
     let mut template = String::from("{about-with-newline}\n{usage-heading} {usage}\n");

@@ -95,7 +95,8 @@ impl ServerCertVerifier for Verifier {
         if self.pinned.iter().any(|it| it[..] == own[..]) {
             return Ok(ServerCertVerified::assertion());
         }
-        let (own, algorithms) = (ParsedCertificate::try_from(own)?, self.algorithms.all);
+        let own = ParsedCertificate::try_from(own)?;
+        let algorithms = self.algorithms.all;
         verify_server_cert_signed_by_trust_anchor(&own, &self.roots, issuers, now, algorithms)?;
         if self.names.iter().any(|name| verify_server_name(&own, name).is_ok()) {
             Ok(ServerCertVerified::assertion())

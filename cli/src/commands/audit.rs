@@ -113,15 +113,18 @@ async fn export(
     after: u64,
     mut write: impl FnMut(&[u8]) -> Result<(), Failure>,
 ) -> Result<u64, Failure> {
-    let (mut last, mut count) = (after, 0);
+    let mut last = after;
+    let mut count = 0;
     let take = |entry: Entry| {
         if entry.seq.saturating_sub(last) > 1 {
-            let (from, to) = (last + 1, entry.seq - 1);
+            let from = last + 1;
+            let to = entry.seq - 1;
             session.output.warning(&format!(
                 "Entries {from} to {to} are not on the leader; look in the directory `audit` of the other controllers."
             ));
         }
-        (last, count) = (entry.seq, count + 1);
+        last = entry.seq;
+        count += 1;
         write(format!("{}\n", json!(entry)).as_bytes())
     };
     read(&session.cluster()?, after, take).await?;
@@ -160,7 +163,8 @@ async fn verify(session: &Session<'_>, file: Option<&Path>) -> Result<(), Failur
     let Some((last, hash)) = chain.head else {
         return Err(Failure::new(Exit::Refused, "there are no audit entries to verify"));
     };
-    let (first, hash) = (chain.first_seq, hex::encode(&hash));
+    let first = chain.first_seq;
+    let hash = hex::encode(&hash);
     let json = json!({"first_seq": first, "head_seq": last, "head_hash": hash});
     session
         .output

@@ -20,11 +20,13 @@ const STILL_PAUSES: &str = "Safety rules still apply: a guest under the lease ar
     If a host fails meanwhile, fail its VMs over with `bell node confirm-down NODE`.";
 
 pub async fn ha(session: &Session<'_>, command: HaCommand) -> Result<(), Failure> {
-    let (cluster, output) = (session.cluster()?, session.output);
+    let cluster = session.cluster()?;
+    let output = session.output;
     let subject = |vm: &Option<String>| vm.clone().map_or(Subject::Cluster, Subject::Vm);
     match command {
         HaCommand::Off { duration, vm } => {
-            let (subject, duration_s) = (subject(&vm), duration.as_secs());
+            let subject = subject(&vm);
+            let duration_s = duration.as_secs();
             let request = v1::SuspendFailoverRequest { duration_s, vm: vm.unwrap_or_default() };
             let call = async |mut api: Availability| api.suspend_failover(request.clone()).await;
             let reply = cluster.change("suspend failover", &subject, call).await?;
@@ -61,7 +63,8 @@ pub async fn ha(session: &Session<'_>, command: HaCommand) -> Result<(), Failure
 }
 
 pub async fn balance(session: &Session<'_>, args: &BalanceArgs) -> Result<(), Failure> {
-    let (cluster, output) = (session.cluster()?, session.output);
+    let cluster = session.cluster()?;
+    let output = session.output;
     if args.dry_run {
         let plan = preview(&cluster).await?;
         return output.result(&plan.to_json(), || balance_plan(&plan));

@@ -98,7 +98,8 @@ async fn create(session: &Session<'_>, args: BackupCreateArgs) -> Result<(), Fai
     report(session, &result, || summary("backup", &result))?;
     for backup in &result.backups {
         if !backup.consistency_note.is_empty() && !request.no_freeze {
-            let (vm, note) = (&backup.vm, &backup.consistency_note);
+            let vm = &backup.vm;
+            let note = &backup.consistency_note;
             session.output.warning(&format!("VM {vm} was not frozen: {note}"));
         }
     }
@@ -125,7 +126,8 @@ async fn status(session: &Session<'_>) -> Result<(), Failure> {
     let warn = |what: &str, applies: fn(&&v1::VmBackupStatus) -> bool| {
         let names = Vec::from_iter(status.vms.iter().filter(applies).map(|it| it.vm.as_str()));
         if !names.is_empty() {
-            let (count, all) = (names.len(), status.vms.len());
+            let count = names.len();
+            let all = status.vms.len();
             let names = bellwether_types::text::shorten(&names.join(", "), 400);
             session.output.warning(&format!("VMs {what} ({count} of {all}): {names}"));
         }
@@ -248,7 +250,8 @@ async fn prune(session: &Session<'_>, args: BackupPruneArgs) -> Result<(), Failu
 }
 
 fn pruned(result: &v1::BackupProgress, is_dry_run: bool) -> String {
-    let (deleted, freed) = (count(result.backup_count), describe(result.freed_bytes));
+    let deleted = count(result.backup_count);
+    let freed = describe(result.freed_bytes);
     let summary = if is_dry_run {
         format!("{deleted} would be deleted; nothing was changed")
     } else {
@@ -290,8 +293,8 @@ async fn delete(
 ) -> Result<(), Failure> {
     let option = repository.as_ref().map(|name| format!(" --repo {}", shell_word(name)));
     let option = option.unwrap_or_default();
-    let (command, question) =
-        (format!("backup delete {id}{option}"), format!("Delete backup {id}?"));
+    let command = format!("backup delete {id}{option}");
+    let question = format!("Delete backup {id}?");
     session.confirm(yes, &command, &question, &format!("`bell backup show {id}` describes it"))?;
     let what = format!("delete backup {id}");
     let repository = repository.unwrap_or_default();

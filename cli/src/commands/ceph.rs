@@ -93,9 +93,8 @@ pub async fn add(
     cluster: &Cluster,
     request: &v1::AddCephDiskRequest,
 ) -> Result<(), Failure> {
-    let (what, call) = ("add the disk to Ceph", async |mut client: Ceph| {
-        client.add_ceph_disk(request.clone()).await
-    });
+    let what = "add the disk to Ceph";
+    let call = async |mut client: Ceph| client.add_ceph_disk(request.clone()).await;
     let stream = cluster.change(what, &Subject::Cluster, call).await?;
     work::follow(session, cluster, what, &Subject::Cluster, stream).await.map(drop)
 }

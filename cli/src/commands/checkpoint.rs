@@ -51,7 +51,8 @@ async fn create(
     let known = get_to(cluster, verb, vm).await?;
     if matches!(known.state.as_str(), "stopped" | "failed") {
         let name = name.clone().unwrap_or_else(|| unused_name(&known));
-        let (what, subject) = (format!("{verb} VM {vm}"), Subject::Vm(vm.to_owned()));
+        let what = format!("{verb} VM {vm}");
+        let subject = Subject::Vm(vm.to_owned());
         let call = async |mut c: Machines| {
             let request = v1::CheckpointRequest { thin, ..about_disks(session, &known.id, &name) };
             if_implemented(c.take_disk_checkpoint(request).await)
@@ -216,8 +217,10 @@ async fn revert_disks(
     known: v1::Vm,
     args: &RestoreCheckpoint,
 ) -> Result<(), Failure> {
-    let (vm, name) = (&args.vm.vm, &args.name);
-    let (what, subject) = (format!("restore a checkpoint of VM {vm}"), Subject::Vm(vm.clone()));
+    let vm = &args.vm.vm;
+    let name = &args.name;
+    let what = format!("restore a checkpoint of VM {vm}");
+    let subject = Subject::Vm(vm.clone());
     let call = async |mut c: Machines| {
         c.restore_disk_checkpoint(about_disks(session, &known.id, name)).await
     };

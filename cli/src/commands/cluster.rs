@@ -29,10 +29,8 @@ pub async fn run(session: &Session<'_>, command: ClusterCommand) -> Result<(), F
             let question = format!(
                 "Remove controller {word} permanently? It needs a new join token to return."
             );
-            let (command, instead) = (
-                format!("cluster remove-controller {word}"),
-                "`bell cluster status` lists the controllers",
-            );
+            let command = format!("cluster remove-controller {word}");
+            let instead = "`bell cluster status` lists the controllers";
             session.confirm_on_terminal(yes, &command, &question, instead)?;
             remove_member(session, "controller", controller).await?;
             session.output.note("Then, on this machine, run:\n  bell context refresh");
@@ -232,7 +230,8 @@ pub async fn remove_member(
         })
         .await?;
     session.output.result(&status_json(&status), || {
-        let (controllers, nodes) = (status.controllers.len(), status.nodes_total);
+        let controllers = status.controllers.len();
+        let nodes = status.nodes_total;
         format!("{name} was removed; the cluster has {controllers} controllers and {nodes} nodes")
     })?;
     for warning in &status.warnings {
@@ -305,7 +304,8 @@ async fn validate(session: &Session<'_>, live: bool) -> Result<(), Failure> {
         )?;
     }
     let cluster = session.cluster()?;
-    let (mut findings, mut shown) = (Vec::new(), Ok(()));
+    let mut findings = Vec::new();
+    let mut shown = Ok(());
     match before(cluster.deadline(), find(session, &cluster, &mut findings, &mut shown)).await {
         Some(done) => done?,
         None => {

@@ -147,7 +147,8 @@ fn set_endpoints(
 }
 
 fn endpoint(member: v1::Member) -> Result<SocketAddr, Failure> {
-    let (id, name) = (member.id, member.name.clone());
+    let id = member.id;
+    let name = member.name.clone();
     let known = KnownController::try_from(member).map_err(|error| {
         Failure::new(Exit::Refused, format!("controller {name} (ID {id}): {error}"))
     })?;

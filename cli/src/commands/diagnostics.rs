@@ -63,7 +63,8 @@ pub async fn support_bundle(session: &Session<'_>, to: Option<PathBuf>) -> Resul
     }
     let mut file = tempfile::NamedTempFile::new_in(path.parent().unwrap_or(Path::new("")))
         .map_err(unwritable)?;
-    let (cluster, what) = (session.cluster()?, "collect the support bundle");
+    let cluster = session.cluster()?;
+    let what = "collect the support bundle";
     session.output.note("Collecting from all hosts; this can take a minute.");
     let call = async |mut client: Diagnostics| {
         client.get_support_bundle(v1::SupportBundleRequest {}).await

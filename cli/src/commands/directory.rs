@@ -119,8 +119,8 @@ async fn list(session: &Session<'_>) -> Result<Vec<v1::Directory>, Failure> {
 }
 
 async fn test(session: &Session<'_>, name: String, user: String) -> Result<(), Failure> {
-    let (what, request) =
-        (format!("use directory {name}"), v1::TestDirectoryRequest { name, user });
+    let what = format!("use directory {name}");
+    let request = v1::TestDirectoryRequest { name, user };
     let call = async |mut client: Directories| client.test_directory(request.clone()).await;
     // Send this as a mutation, so that one controller gets the whole timeout. A query splits the timeout between the
     // controllers, which may be too short for a slow directory.

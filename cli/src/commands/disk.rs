@@ -75,7 +75,8 @@ async fn rename(session: &Session<'_>, name: String, new_name: String) -> Result
 /// `bell disk import --name`.
 async fn upload(session: &Session<'_>, args: ImportArgs) -> Result<(), Failure> {
     let ImportArgs { source, format, name, storage, size, with, .. } = args;
-    let (from, name) = (Location::File(source), name.unwrap_or_default());
+    let from = Location::File(source);
+    let name = name.unwrap_or_default();
     let cluster = session.cluster()?;
     let destination =
         Destination::new(&cluster, Kind::Disk, storage, &from).read_with(Some(format), &with);

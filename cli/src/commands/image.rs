@@ -43,7 +43,8 @@ async fn import(session: &Session<'_>, args: ImageImportArgs) -> Result<(), Fail
         return volume::report_new(session, Kind::Image, &done.volume.unwrap_or_default());
     }
     session.refuse_detached_transfer()?;
-    let (FetchArgs { source, checksum, .. }, cluster) = (from, session.cluster()?);
+    let FetchArgs { source, checksum, .. } = from;
+    let cluster = session.cluster()?;
     let destination =
         Destination::new(&cluster, Kind::Image, storage.clone(), &source).read_with(format, &with);
     // For an OVA, do not check that `name` is free. It is then the name of the new VM, so an existing image may have it

@@ -161,8 +161,10 @@ fn plan_text(plan: &v1::MaintenancePlan) -> String {
             _ => "",
         };
         let of_vms = |ms| if host.migration_ms > 0 { time(Some(ms)) } else { time(None) };
-        let (migrations, downtime) = (of_vms(host.migration_ms), of_vms(host.downtime_ms));
-        let (name, vms) = (host.node.clone(), host.vms.to_string());
+        let migrations = of_vms(host.migration_ms);
+        let downtime = of_vms(host.downtime_ms);
+        let name = host.node.clone();
+        let vms = host.vms.to_string();
         table.row(vec![name, vms, migrations, downtime, time(host.command_ms), note.into()]);
     }
     let runs = !plan.command.is_empty();

@@ -97,7 +97,8 @@ async fn create(
     let what = format!("create network {}", request.name);
     let call = async |mut client: Networks| client.create_network(request.clone()).await;
     let network = cluster.change(&what, &Subject::Cluster, call).await?;
-    let (name, place) = (&network.name, view::place(&network));
+    let name = &network.name;
+    let place = view::place(&network);
     if request.filter_addresses && !network.filter_addresses {
         let message = format!(
             "the leader is too old for --filter-addresses; it created network {name} without the filter"
@@ -126,7 +127,8 @@ async fn filter_addresses(
     let what = format!("set the address filter of network {}", request.network);
     let call = async |mut client: Networks| client.set_address_filter(request.clone()).await;
     let network = cluster.change(&what, &Subject::Cluster, call).await?;
-    let (name, count) = (&network.name, network.address_exceptions.len());
+    let name = &network.name;
+    let count = network.address_exceptions.len();
     let text = if network.filter_addresses {
         format!(
             "The VMs of network {name} send only from their own IPv4 addresses, and no IPv6. Exceptions: {count}."

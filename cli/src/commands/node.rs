@@ -93,7 +93,8 @@ async fn set(session: &Session<'_>, cluster: &Cluster, args: NodeSet) -> Result<
     if site.is_none() && rack.is_none() {
         return Err(Failure::usage("no changes specified").remedy("give --site or --rack"));
     }
-    let (what, subject) = (format!("label host {node}"), Subject::Node(node.clone()));
+    let what = format!("label host {node}");
+    let subject = Subject::Node(node.clone());
     let request = v1::SetNodeRequest { node, site, rack };
     let host = cluster
         .act(&what, &subject, async |mut client| client.set_node(request.clone()).await)
@@ -103,7 +104,8 @@ async fn set(session: &Session<'_>, cluster: &Cluster, args: NodeSet) -> Result<
             "" => format!("no {kind}"),
             _ => format!("{kind} {value}"),
         };
-        let (site, rack) = (label("site", &host.site), label("rack", &host.rack));
+        let site = label("site", &host.site);
+        let rack = label("rack", &host.rack);
         escape(&format!("host {}: {site}, {rack}", host.name))
     })
 }

@@ -46,7 +46,8 @@ pub async fn run(session: &Session<'_>, command: NotifyCommand) -> Result<(), Fa
 
 fn target(args: NotifyTarget) -> Result<v1::Notification, Failure> {
     let NotifyTarget { name, level, nodes, vms, pools, text, trust } = args;
-    let (text, ca_pem) = (text.unwrap_or_default(), read_ca(&trust)?);
+    let text = text.unwrap_or_default();
+    let ca_pem = read_ca(&trust)?;
     Ok(v1::Notification { name, level, nodes, vms, pools, text, ca_pem, ..Default::default() })
 }
 

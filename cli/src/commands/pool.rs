@@ -109,7 +109,8 @@ async fn assign(cluster: &Cluster, vm: &str, pool: Option<&str>) -> Result<(), F
 
 /// The VMs, vCPUs, memory and disk space, each as `USED of QUOTA`.
 fn usage(pool: &v1::Pool) -> [String; 4] {
-    let (used, quota) = (pool.used.unwrap_or_default(), pool.quota.unwrap_or_default());
+    let used = pool.used.unwrap_or_default();
+    let quota = pool.quota.unwrap_or_default();
     let of = |used: u64, quota: u64, text: fn(u64) -> String| match quota {
         0 => text(used),
         _ => format!("{} of {}", text(used), text(quota)),

@@ -12,7 +12,8 @@ use crate::output::{Table, escape};
 const WHAT: &str = "test the protection of the VMs";
 
 pub async fn run(session: &Session<'_>, vms: Vec<String>) -> Result<(), Failure> {
-    let (cluster, output) = (session.cluster()?, session.output);
+    let cluster = session.cluster()?;
+    let output = session.output;
     let request = v1::ListProtectionRequest { vms, test: true };
     let call = async |mut client: Monitoring| client.list_protection(request.clone()).await;
     let mut stream = cluster.query(WHAT, &Subject::Cluster, call).await?;

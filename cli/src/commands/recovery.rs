@@ -24,8 +24,8 @@ pub const KEY_ADVICE: &str = "Keep the recovery key outside the cluster. It is s
 pub async fn run(session: &Session<'_>, command: ClusterRecoveryCommand) -> Result<(), Failure> {
     match command {
         ClusterRecoveryCommand::RecoveryKey { replace, from_file: Some(file) } => {
-            let (cluster, key) =
-                (session.cluster()?, read_secret(session, "recovery key", Some(&file))?);
+            let cluster = session.cluster()?;
+            let key = read_secret(session, "recovery key", Some(&file))?;
             require_encryption(&cluster, true).await?;
             set_key(&cluster, v1::CreateRecoveryKeyRequest { replace, key }).await?;
             session.output.result(&json!({ "from_file": file }), || {

@@ -132,7 +132,8 @@ async fn disable(
     request: v1::DisableReplicationRequest,
     yes: bool,
 ) -> Result<(), Failure> {
-    let (name, force) = (request.name.clone(), request.force);
+    let name = request.name.clone();
+    let force = request.force;
     let word = shell_word(&name);
     let mut command = format!("replication disable {word}");
     if force {

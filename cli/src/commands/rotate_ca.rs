@@ -81,7 +81,9 @@ async fn wait_until_ready(
     cluster: &Cluster,
     mut status: v1::CaStatus,
 ) -> Result<(), Failure> {
-    let (id, mut last_line, mut polls) = (status.task_id, String::new(), 0);
+    let id = status.task_id;
+    let mut last_line = String::new();
+    let mut polls = 0;
     while PREPARING.contains(&status.phase.as_str()) {
         let mut line = format!("task {id}: {}", explain(&status.phase));
         if polls >= QUIET_POLLS {
@@ -115,7 +117,8 @@ async fn finish(
             "Retire the old CA? Its certificates will be refused. This cannot be undone.";
         session.confirm(args.yes, &command, question, "`--status` shows who still uses it")?;
     }
-    let (cluster, force) = (session.cluster()?, args.force && status.phase == "ready");
+    let cluster = session.cluster()?;
+    let force = args.force && status.phase == "ready";
     let call = async |mut api: Authority| {
         api.finish_ca_rotation(v1::FinishCaRotationRequest { force }).await
     };

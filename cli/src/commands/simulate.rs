@@ -70,7 +70,8 @@ fn verdict(script: &Script, played: &Played) -> Option<Failure> {
             Some(line) => format!("`{}`", quote(line.trim())),
             None => "nothing".to_owned(),
         };
-        let (recorded, now) = (line(&differs.recorded), line(&differs.now));
+        let recorded = line(&differs.recorded);
+        let now = line(&differs.now);
         lines.push(format!("line {}: expected {recorded}, got {now}", differs.line));
     }
     let mut lines = lines.into_iter();

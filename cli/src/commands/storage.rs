@@ -65,7 +65,8 @@ async fn move_default(
     name: &str,
     to: &Path,
 ) -> Result<(), Failure> {
-    let (old, path) = (get(cluster, name).await?.path, to.display().to_string());
+    let old = get(cluster, name).await?.path;
+    let path = to.display().to_string();
     run_move(session, cluster, path.clone()).await?;
     let json = json!({ "name": name, "path": path, "old_path": old });
     session.output.result(&json, || escape(&format!("storage {name} moved to {path}")))?;
@@ -80,7 +81,8 @@ pub(super) async fn run_move(
     cluster: &Cluster,
     path: String,
 ) -> Result<(), Failure> {
-    let (what, detach) = ("move the default storage", session.global.detach);
+    let what = "move the default storage";
+    let detach = session.global.detach;
     let request = v1::MoveStorageRequest { path, keep_running: true, detach };
     let call = async |mut client: Storages| client.move_default_storage(request.clone()).await;
     let stream = cluster.change(what, &Subject::Cluster, call).await?;

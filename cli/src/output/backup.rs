@@ -72,7 +72,8 @@ pub fn backup(backup: &v1::Backup, now_ms: u64) -> String {
 /// The line for a new backup.
 pub fn created(backup: &v1::Backup) -> String {
     let v1::Backup { id, vm, consistency, .. } = backup;
-    let (read, added) = (describe(backup.read_bytes), describe(backup.stored_bytes));
+    let read = describe(backup.read_bytes);
+    let added = describe(backup.stored_bytes);
     let time = coarse(backup.duration_ms);
     escape(&format!(
         "backup {id} of VM {vm} created in {time}: {read} read, {added} added, consistency {consistency}"

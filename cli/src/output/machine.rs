@@ -230,7 +230,8 @@ fn pc_hardware(sheet: &mut Sheet, hardware: &v1::Hardware, spec: &v1::VmSpec) {
 
 fn devices(sheet: &mut Sheet, vm: &v1::Vm, spec: &v1::VmSpec) {
     for disk in &spec.disks {
-        let (path, notes) = (&disk.path, disk_notes(disk));
+        let path = &disk.path;
+        let notes = disk_notes(disk);
         match vm.managed_disks.get(path) {
             _ if disk.bus == "cdrom" => {
                 let is_second = disk.serial == bellwether_types::vm::SECOND_CD_SERIAL;
@@ -319,7 +320,8 @@ fn backups(sheet: &mut Sheet, vm: &v1::Vm) {
     let last = match vm.last_backup_ms {
         0 => "none".to_owned(),
         at_ms => {
-            let (age, repository) = (ago(at_ms, now_ms()), &vm.last_backup_repository);
+            let age = ago(at_ms, now_ms());
+            let repository = &vm.last_backup_repository;
             format!("{age} ({}, in {repository})", local(at_ms))
         }
     };
@@ -366,7 +368,8 @@ pub fn checkpoints(checkpoints: &[v1::Checkpoint]) -> Table {
 
 /// How much memory the guest has returned to its node through the balloon.
 fn ballooned(balloon: &v1::BalloonStatus) -> String {
-    let (target, actual) = (balloon.target_bytes, balloon.actual_bytes);
+    let target = balloon.target_bytes;
+    let actual = balloon.actual_bytes;
     match balloon.has_driver {
         _ if target == 0 && actual == 0 => String::new(),
         false => "none: the guest has no balloon driver".into(),

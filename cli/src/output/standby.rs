@@ -15,7 +15,8 @@ pub fn state(standby: &v1::Standby) -> String {
     if standby.latency_us == 0 {
         return format!("ready{node}");
     }
-    let (latency, rate) = (duration_us(standby.latency_us), mebibytes(standby.bytes_per_s));
+    let latency = duration_us(standby.latency_us);
+    let rate = mebibytes(standby.bytes_per_s);
     format!(
         "ready{node}; output waits {latency}, the link carries {rate}/s, and the guest is stopped {} % of the time",
         standby.paused_percent

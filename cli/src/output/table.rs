@@ -183,7 +183,9 @@ pub fn node(node: &v1::Node) -> String {
 /// The CPU level and properties that the node can offer to guests.
 fn cpu(node: &v1::Node) -> String {
     let Some(known) = &node.processor else { return String::new() };
-    let (vendor, bits, mhz) = (&known.vendor, known.address_bits, known.tsc_khz / 1_000);
+    let vendor = &known.vendor;
+    let bits = known.address_bits;
+    let mhz = known.tsc_khz / 1_000;
     let scales = if known.scales_tsc { ", TSC scaling" } else { "" };
     format!("{} ({vendor}, {bits}-bit addresses, {mhz} MHz{scales})", node.cpu_level)
 }
@@ -381,7 +383,8 @@ fn settings(sheet: &mut Sheet, settings: &v1::ClusterSettings) {
     // An older leader reports none of the following settings, which shows as an empty `host_shutdown`.
     if !settings.host_shutdown.is_empty() {
         let word = |is_on: bool| if is_on { "on" } else { "off" }.to_owned();
-        let (balance, threshold) = (word(settings.balance), settings.balance_threshold_percent);
+        let balance = word(settings.balance);
+        let threshold = settings.balance_threshold_percent;
         sheet
             .add("Return after drain", word(settings.return_after_drain))
             .add("Enforce rules", word(settings.enforce_rules))

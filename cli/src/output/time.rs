@@ -63,7 +63,8 @@ pub fn local(at_ms: u64) -> String {
 
 /// Like [`local`], but adds the UTC offset if the time is ambiguous because the clocks go back in that hour.
 pub fn local_exact(at_ms: u64, with_ms: bool) -> String {
-    let (zone, text) = (TimeZone::system(), local(at_ms));
+    let zone = TimeZone::system();
+    let text = local(at_ms);
     let Some(point) = timestamp(at_ms) else { return text };
     let fraction = if with_ms { format!(".{:03}", at_ms % 1000) } else { String::new() };
     if zone.to_ambiguous_timestamp(zone.to_datetime(point)).is_ambiguous() {

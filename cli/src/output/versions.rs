@@ -33,7 +33,8 @@ fn name(controller: &v1::ControllerStatus) -> String {
 
 /// The version, and which controllers keep it from rising.
 fn cluster_version(status: &v1::ClusterStatus) -> String {
-    let (version, controllers) = (status.cluster_version, &status.controllers);
+    let version = status.cluster_version;
+    let controllers = &status.controllers;
     let highest = controllers.iter().map(|it| it.max_cluster_version).max().unwrap_or(version);
     let behind = controllers.iter().filter(|it| it.max_cluster_version < highest);
     match behind.map(name).collect::<Vec<_>>() {

@@ -146,7 +146,8 @@ pub fn vm_explanation(reply: &v1::VmExplanation) -> String {
     sheet.add("Standby", reply.standby.as_ref().map(super::standby::state).unwrap_or_default());
     sheet.add("Pending", reply.pending.clone()).add("Next placement", reply.next.clone());
     if let Some(known) = &reply.dirtying {
-        let (changed, taken) = (known.bytes_per_s >> 20, known.bandwidth_bytes_per_s >> 20);
+        let changed = known.bytes_per_s >> 20;
+        let taken = known.bandwidth_bytes_per_s >> 20;
         let when = local(known.at_ms);
         let text = format!("{changed} MiB/s; storage bandwidth {taken} MiB/s ({when})");
         sheet.add("Dirty rate", text);

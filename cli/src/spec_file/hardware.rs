@@ -36,7 +36,8 @@ impl Draft {
         file: &mut SpecKeys,
         given: &mut Values,
     ) -> Result<(), Failure> {
-        let (pc, entry) = (&args.pc, file.hardware.take().unwrap_or_default().rest);
+        let pc = &args.pc;
+        let entry = file.hardware.take().unwrap_or_default().rest;
         let named = pc.machine.or(word(entry.machine.as_deref(), str::parse::<MachineName>)?);
         self.machine = named.map(|it| it.machine);
         let numbered = machine_revision(file.machine_revision).map_err(invalid)?;
@@ -95,7 +96,8 @@ impl Draft {
         for (cdrom, serial) in self.cdroms.iter().zip(["", SECOND_CD_SERIAL]) {
             let Some(cdrom) = cdrom else { continue };
             let mut cd = DiskSpec { read_only: true, ..DiskSpec::raw(&cdrom.path) };
-            (cd.options.bus, cd.options.serial) = (DiskBus::Cdrom, serial.into());
+            cd.options.bus = DiskBus::Cdrom;
+            cd.options.serial = serial.into();
             if taken.contains(&taken.len()) {
                 let free = (0..DISKS_MAX).find(|slot| !taken.contains(slot));
                 cd.options.slot = free.and_then(|slot| u8::try_from(slot).ok());

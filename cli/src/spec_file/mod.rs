@@ -366,7 +366,8 @@ fn rules(args: &RuleArgs, file: &SpecKeys) -> Result<v1::VmChanges, Failure> {
         affinity: groups(file.affinity.as_ref(), parse::affinity)?,
         after: file.start_after.clone(),
     };
-    let (given, file) = (args.changes(), from_file.changes());
+    let given = args.changes();
+    let file = from_file.changes();
     Ok(v1::VmChanges {
         preferred_owners: given.preferred_owners.or(file.preferred_owners),
         anti_affinity: given.anti_affinity.or(file.anti_affinity),

@@ -35,7 +35,8 @@ fn read(path: &Path) -> Result<Vec<String>, Failure> {
     let bad = |why: &str| Failure::usage(format!("SSH key file {}: {why}", path.display()));
     let text = read_text(path).map_err(|error| bad(&error.to_string()).remedy(GIVE_A_KEY))?;
     if has_private_key(&text) {
-        let (private, public) = (shell_word(path), shell_word(format!("{}.pub", path.display())));
+        let private = shell_word(path);
+        let public = shell_word(format!("{}.pub", path.display()));
         return Err(bad("this is a private key, which must stay on your machine").remedy(format!(
             "give its public key, usually {public}; `ssh-keygen -y -f {private}` prints it"
         )));

@@ -57,7 +57,9 @@ fn print_tokens(session: &Session<'_>, tokens: &[v1::ApiToken]) -> Result<(), Fa
         } else {
             time_or_dash(token.expires_ms)
         };
-        let (name, role, by) = (token.name.clone(), token.role.clone(), token.created_by.clone());
+        let name = token.name.clone();
+        let role = token.role.clone();
+        let by = token.created_by.clone();
         table.row(vec![name, role, scope(&token.pool), by, expires]);
     }
     let json = tokens.iter().map(to_json).collect();
@@ -75,7 +77,8 @@ pub async fn certificate(
             query(&session.cluster()?, "list the certificates", call).await?
         }
         CertificateCommand::Revoke { name, serial, yes } => {
-            let (name, serial) = (name.unwrap_or_default(), serial.unwrap_or_default());
+            let name = name.unwrap_or_default();
+            let serial = serial.unwrap_or_default();
             let (words, what) = if serial.is_empty() {
                 (shell_word(&name), format!("all certificates of {name}"))
             } else {

@@ -57,7 +57,8 @@ pub async fn login(session: &Session<'_>, args: LoginArgs) -> Result<(), Failure
         None => with_password(session, &args, &mut login, connect).await?,
     }
     let who = current_session(&connect(Bearer::new(&login.secret)?)).await?;
-    let (endpoints, identity) = (login.learn(&who.web_urls).await?, Login::dir(&file, &name));
+    let endpoints = login.learn(&who.web_urls).await?;
+    let identity = Login::dir(&file, &name);
     file.change(|all| {
         login.save(&identity)?;
         all.contexts.insert(name.clone(), Context { endpoints, identity, auto_refresh: false });
@@ -169,7 +170,8 @@ async fn with_password(
         return Err(Failure::new(Exit::Forbidden, "cannot log in: this user has a second factor")
             .remedy("give the six digits from the authenticator app with --code"));
     }
-    (login.user, login.secret) = (user, reply.token);
+    login.user = user;
+    login.secret = reply.token;
     Ok(())
 }
 
@@ -186,7 +188,8 @@ pub async fn logout(session: &Session<'_>) -> Result<(), Failure> {
     let secret = std::mem::take(&mut login.secret);
     login.save(&context.identity)?;
     if secret.starts_with("bws_") {
-        let (tls, bearer) = (login.trust.tls()?, Bearer::new(&secret)?);
+        let tls = login.trust.tls()?;
+        let bearer = Bearer::new(&secret)?;
         let cluster =
             Cluster::https(context.endpoints.clone(), tls, bearer, session.global.timeout);
         let call = async |mut api: Sessions| api.logout(v1::SessionRequest {}).await;

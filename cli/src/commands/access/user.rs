@@ -73,7 +73,8 @@ async fn list(session: &Session<'_>) -> Result<(), Failure> {
     let users = query(&session.cluster()?, "list the users", call).await?.users;
     let mut table = Table::new(&["NAME", "STATE", "ROLES", "LAST LOGIN", "DESCRIPTION"]);
     for user in &users {
-        let (name, description) = (user.name.clone(), user.description.clone());
+        let name = user.name.clone();
+        let description = user.description.clone();
         table.row(vec![
             name,
             state(user),

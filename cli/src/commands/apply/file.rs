@@ -61,7 +61,8 @@ fn check(file: File, directory: &Path) -> Result<Wanted, Failure> {
     check_names("network", file.networks.iter().map(|it| it.name.as_str()))?;
     check_names("VM", file.vms.iter().map(|it| it.rest.name.as_deref().unwrap_or_default()))?;
     check_names("backup policy", file.backup_policies.iter().map(|it| it.name.as_str()))?;
-    let (mut vms, mut absent_vms) = (Vec::new(), Vec::new());
+    let mut vms = Vec::new();
+    let mut absent_vms = Vec::new();
     for mut entry in file.vms {
         let name = entry.rest.name.clone().unwrap_or_default();
         match entry.rest.state.take() {
@@ -72,7 +73,8 @@ fn check(file: File, directory: &Path) -> Result<Wanted, Failure> {
             }
         }
     }
-    let (networks, policies) = (file.networks, file.backup_policies);
+    let networks = file.networks;
+    let policies = file.backup_policies;
     Ok(Wanted { networks, vms: in_start_order(vms)?, absent_vms, policies })
 }
 

@@ -157,7 +157,8 @@ fn describe_unfinished(
         if !steps.contains(&failed_at) || vms.is_some_and(|vms| vms.iter().any(has_it)) {
             continue;
         }
-        let (label, is) = (&claim.label, if vms.is_some() { "is" } else { "may be" });
+        let label = &claim.label;
+        let is = if vms.is_some() { "is" } else { "may be" };
         lines.push(format!(
             "{label} {is} with neither VM {giver} nor VM {taker}; applying the file again gives it to VM {taker}"
         ));

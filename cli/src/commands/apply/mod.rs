@@ -55,9 +55,11 @@ pub async fn run(session: &Session<'_>, args: ApplyArgs) -> Result<(), Failure> 
         let question = "The changes marked with ! delete or stop something. Continue?";
         session.confirm(args.yes, &command, question, "`--dry-run` only shows the changes")?;
     }
-    let (count, handovers) = (steps.len(), handover::list(&steps));
+    let count = steps.len();
+    let handovers = handover::list(&steps);
     for (done, step) in steps.into_iter().enumerate() {
-        let (title, mut has_changed) = (step.title(), false);
+        let title = step.title();
+        let mut has_changed = false;
         let carried_out = async {
             session.signals.check()?;
             session.output.note(&format!("[{}/{count}] {title}", done + 1));

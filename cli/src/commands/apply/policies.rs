@@ -208,7 +208,8 @@ fn check_keys(entry: &PolicyEntry) -> Result<(), EntryError> {
 }
 
 fn compare_fields(is: &v1::BackupPolicy, wanted: &v1::BackupPolicy, differences: &mut Differences) {
-    let (old, new) = (bellwether_schema::to_json(is), bellwether_schema::to_json(wanted));
+    let old = bellwether_schema::to_json(is);
+    let new = bellwether_schema::to_json(wanted);
     for (key, value) in new.as_object().into_iter().flatten() {
         differences.shown_as(key, &old[key], value, |it| match it.as_str() {
             Some(text) => text.to_owned(),

@@ -103,7 +103,8 @@ fn depends_on_state(step: &Step, steps: &[Step]) -> bool {
 
 /// Fails if an unfinished revert or restore of the VM's disks rules out the step. Neither shows in `Vm.task`.
 fn check_disks_complete(step: &Step, vm: &v1::Vm) -> Result<(), Failure> {
-    let (title, name) = (step.title(), &step.name);
+    let title = step.title();
+    let name = &step.name;
     let (grows, starts_or_reconfigures) = match &step.work {
         Work::StartVm => (false, true),
         Work::ChangeVm(change) => (grows_own_disk(change, vm), change.changes_hardware()),
@@ -176,7 +177,8 @@ fn changes_running_guest(change: &VmChange, vm: &v1::Vm) -> bool {
 }
 
 fn check_vm_ready(step: &Step, vm: &v1::Vm, task: Option<&v1::Task>) -> Result<(), Failure> {
-    let (title, name) = (step.title(), &step.name);
+    let title = step.title();
+    let name = &step.name;
     if let Some(v1::Task { id, kind, outcome, .. }) = task
         && outcome == "running"
         && is_blocked(step, vm, kind)
@@ -200,7 +202,8 @@ fn check_vm_ready(step: &Step, vm: &v1::Vm, task: Option<&v1::Task>) -> Result<(
 
 /// A disk grows only while its VM has a runner, or is stopped on purpose.
 fn check_disks_can_grow(step: &Step, vm: &v1::Vm) -> Result<(), Failure> {
-    let (title, name) = (step.title(), &step.name);
+    let title = step.title();
+    let name = &step.name;
     if vm.state == "saved" {
         let why = format!("cannot {title}: it is saved, so its disks cannot grow");
         return Err(Failure::new(Exit::Conflict, why).remedy(format!(
@@ -249,7 +252,9 @@ fn check_claims(steps: &[Step], vms: &[v1::Vm]) -> Result<(), Failure> {
             };
             for rival in steps {
                 if rival.name != taker.name && rival.ties.takes.iter().any(clashes) {
-                    let (label, first, second) = (&claim.label, &taker.name, &rival.name);
+                    let label = &claim.label;
+                    let first = &taker.name;
+                    let second = &rival.name;
                     let why = format!("the file gives {label} to both VM {first} and VM {second}");
                     return Err(Failure::new(Exit::Conflict, why).remedy("remove it from one"));
                 }
@@ -278,11 +283,13 @@ pub fn holds(claim: &Claim, vm: &v1::Vm, spec: &v1::VmSpec) -> bool {
 /// Fails if `vm` would still have the device after its steps.
 fn check_released(claim: &Claim, vm: &v1::Vm, steps: &[Step]) -> Result<(), Failure> {
     let Some(spec) = &vm.spec else { return Ok(()) };
-    let (has_now, mut has_next) = (holds(claim, vm, spec), holds(claim, vm, &next_spec(vm)));
+    let has_now = holds(claim, vm, spec);
+    let mut has_next = holds(claim, vm, &next_spec(vm));
     if !has_now && !has_next {
         return Ok(());
     }
-    let (mut is_off, mut releases) = (vm.desired == "stopped", false);
+    let mut is_off = vm.desired == "stopped";
+    let mut releases = false;
     for step in steps.iter().filter(|step| step.vm_id.as_ref() == Some(&vm.id)) {
         if matches!(step.work, Work::DeleteVm) {
             return Ok(());
@@ -296,7 +303,8 @@ fn check_released(claim: &Claim, vm: &v1::Vm, steps: &[Step]) -> Result<(), Fail
         is_off |= matches!(step.work, Work::ShutDownVm);
         releases |= step.ties.releases.iter().any(|it| it.device == claim.device);
     }
-    let (label, holder) = (&claim.label, &spec.name);
+    let label = &claim.label;
+    let holder = &spec.name;
     if has_next && !releases {
         return Err(Failure::new(Exit::Conflict, format!("{label} belongs to VM {holder}"))
             .remedy(format!("list VM {holder} in the file without it")));
@@ -330,7 +338,8 @@ fn check_fits(draft: &Draft, nodes: &[v1::Node]) -> Result<(), Failure> {
         !node.boot_id.is_empty() && (owners.is_empty() || owners.contains(&node.id))
     };
     let known = Vec::from_iter(nodes.iter().filter(may_run_it));
-    let (memory_mib, vcpus) = (draft.spec.memory_mib, draft.spec.vcpus);
+    let memory_mib = draft.spec.memory_mib;
+    let vcpus = draft.spec.vcpus;
     let lacking = if known.is_empty() {
         return Ok(());
     } else if known.iter().all(|node| node.memory_mib < memory_mib) {

@@ -154,7 +154,8 @@ impl Step {
         cluster: &Cluster,
         has_changed: &mut bool,
     ) -> Result<(), Failure> {
-        let (what, name) = (self.title(), self.name);
+        let what = self.title();
+        let name = self.name;
         let subject = match self.kind {
             "VM" => Subject::Vm(name.clone()),
             _ => Subject::Cluster,

@@ -43,7 +43,9 @@ pub async fn run(session: &Session<'_>, args: BackupExportArgs) -> Result<(), Fa
     .await?;
     let json = json!({ "backup": backup.to_json(), "path": directory, "files": paths });
     session.output.result(&json, || {
-        let (id, vm, at) = (&backup.id, &backup.vm, local(backup.at_ms));
+        let id = &backup.id;
+        let vm = &backup.vm;
+        let at = local(backup.at_ms);
         let head = format!("backup {id} of VM {vm} ({at}) exported:");
         let lines = paths.iter().map(|path| format!("  {}", path.display()));
         std::iter::once(head).chain(lines).map(|line| escape(&line) + "\n").collect()
@@ -72,7 +74,8 @@ async fn export(
     }
     let mut staging = Staging::new(directory).map_err(|error| unwritable(directory, &error))?;
     let total_bytes = files.iter().fold(0, |sum, file| file.bytes.saturating_add(sum));
-    let (mut meter, mut done_bytes) = (Meter::new(session.output), 0_u64);
+    let mut meter = Meter::new(session.output);
+    let mut done_bytes = 0_u64;
     let step = format!("exporting {}", reader.backup.vm);
     for (file, path) in files.iter().zip(&paths) {
         let failed = |error| unwritable(path, &error);
@@ -154,7 +157,8 @@ fn specification(vm: &v1::BackedUpVm, directory: &Path) -> Value {
         nic["mac"] = json!(attached.mac);
         if !attached.network.is_empty() {
             nic["network"] = json!(attached.network);
-            (nic["bridge"], nic["vlan"]) = (Value::Null, Value::Null);
+            nic["bridge"] = Value::Null;
+            nic["vlan"] = Value::Null;
         }
     }
     let rules = rules.clone().unwrap_or_default();

@@ -31,8 +31,8 @@ pub async fn run(session: &Session<'_>, command: BackupFilesCommand) -> Result<(
         BackupFilesCommand::List { choice, directory, place } => (choice, directory, place, None),
         BackupFilesCommand::Get { choice, file, to, place } => (choice, file, place, Some(to)),
     };
-    let (source, what) =
-        (Source::open(session, &place.source)?, format!("read the backup of {}", wanted.vm));
+    let source = Source::open(session, &place.source)?;
+    let what = format!("read the backup of {}", wanted.vm);
     let request = v1::GuestFilesRequest {
         choice: Some(choice(&wanted, place.source.repo)),
         path,
@@ -52,7 +52,8 @@ async fn list(
     mut browser: Browser<'_>,
     mut request: v1::GuestFilesRequest,
 ) -> Result<(), Failure> {
-    let (mut meter, mut entries) = (Meter::new(session.output), Vec::new());
+    let mut meter = Meter::new(session.output);
+    let mut entries = Vec::new();
     meter.show(OPENING, 0, 0);
     let files = loop {
         browser.ask(&request, Input::ListFiles).await?;
@@ -61,7 +62,8 @@ async fn list(
         if part.next.is_empty() {
             break v1::GuestFiles { entries, ..part };
         }
-        (request.choice.get_or_insert_default().id, request.after) = (part.backup_id, part.next);
+        request.choice.get_or_insert_default().id = part.backup_id;
+        request.after = part.next;
     };
     drop(meter);
     session.output.table(
@@ -89,10 +91,12 @@ async fn get(
         return Err(Failure::usage("--to: give a file; standard output is not supported"));
     }
     let failed = |error| unwritable(to, &error);
-    let (partial, mut meter) = (create_partial(to).map_err(failed)?, Meter::new(session.output));
+    let partial = create_partial(to).map_err(failed)?;
+    let mut meter = Meter::new(session.output);
     meter.show(OPENING, 0, 0);
     browser.ask(&request, Input::GetFile).await?;
-    let (file, mut frame) = (partial.as_file(), v1::DataFrame::default());
+    let file = partial.as_file();
+    let mut frame = v1::DataFrame::default();
     while !frame.last {
         let Output::Contents(next) = browser.next().await? else { return Err(browser.broken()) };
         frame = next;

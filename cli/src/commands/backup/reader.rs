@@ -52,9 +52,11 @@ impl<'a> Reader<'a> {
         range: Range<u64>,
         mut take: impl FnMut(u64, &[u8]) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
-        let (source, what) = (self.source, self.what);
+        let source = self.source;
+        let what = self.what;
         let failed = |status| source.failure(what, &status);
-        let (mut offset, mut pending) = (range.start, VecDeque::new());
+        let mut offset = range.start;
+        let mut pending = VecDeque::new();
         loop {
             while offset < range.end && pending.len() < READS_MAX {
                 let length = (range.end - offset).min(READ_BYTES_MAX) as u32;

@@ -10,7 +10,8 @@ use crate::exit::{Failure, Subject};
 use crate::output::backup as view;
 
 pub async fn copy(session: &Session<'_>, args: BackupCopyArgs) -> Result<(), Failure> {
-    let (what, cluster) = (format!("copy the backups to {}", args.to), session.cluster()?);
+    let what = format!("copy the backups to {}", args.to);
+    let cluster = session.cluster()?;
     let request = v1::CopyBackupsRequest {
         from: args.from,
         to: args.to,
@@ -43,8 +44,8 @@ pub fn copied(result: &v1::BackupProgress) -> String {
 }
 
 pub async fn test(session: &Session<'_>, args: BackupTestArgs) -> Result<(), Failure> {
-    let (what, cluster) =
-        (format!("complete the restore test of {}", args.choice.vm), session.cluster()?);
+    let what = format!("complete the restore test of {}", args.choice.vm);
+    let cluster = session.cluster()?;
     let request = v1::TestRestoreRequest {
         choice: Some(choice(&args.choice, args.repo.repo)),
         wait_s: args.agent_wait.unwrap_or(0),

@@ -80,7 +80,8 @@ async fn add(
     let call = async |mut client: Backups| client.add_repository(request.clone()).await;
     let added = session.cluster()?.change(&what, &Subject::Backup, call).await?;
     session.output.result(&added.to_json(), || {
-        let (name, place) = (&added.name, view::place(&added));
+        let name = &added.name;
+        let place = view::place(&added);
         let lock = Some(view::lock(&added)).filter(|it| !it.is_empty());
         let lock =
             lock.map(|it| format!("; each new backup is locked for {it}")).unwrap_or_default();

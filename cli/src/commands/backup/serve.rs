@@ -77,7 +77,8 @@ fn announce(
         }
     };
     let query: String = socket.as_os_str().as_encoded_bytes().iter().map(encode).collect();
-    let (mut table, mut exports) = (Table::new(&["EXPORT", "SIZE", "URI"]), Vec::<Value>::new());
+    let mut table = Table::new(&["EXPORT", "SIZE", "URI"]);
+    let mut exports = Vec::<Value>::new();
     for (name, bytes) in &disks.sizes {
         let uri = format!("nbd+unix:///{name}?socket={query}");
         exports.push(json!({ "name": name, "bytes": bytes, "uri": uri }));
@@ -85,7 +86,9 @@ fn announce(
     }
     let json = json!({ "backup": backup.to_json(), "socket": socket, "exports": exports });
     session.output.result(&json, || table.render(None))?;
-    let (id, vm, at) = (&backup.id, &backup.vm, local(backup.at_ms));
+    let id = &backup.id;
+    let vm = &backup.vm;
+    let at = local(backup.at_ms);
     session
         .output
         .note(&escape(&format!("serving backup {id} of VM {vm} ({at}); stop with Ctrl-C")));
@@ -108,7 +111,8 @@ async fn answer<'a>(
     reopen: impl AsyncFn() -> Result<Reader<'a>, Failure>,
     mut requests: mpsc::Receiver<Request>,
 ) {
-    let (mut reader, mut cache) = (Some(reader), Cache::default());
+    let mut reader = Some(reader);
+    let mut cache = Cache::default();
     while let Some(request) = requests.recv().await {
         let mut attempt = async || {
             let mut current = match reader.take() {
@@ -140,7 +144,8 @@ impl Cache {
         reader: &mut Reader<'_>,
         request: &Request,
     ) -> Result<Vec<u8>, Failure> {
-        let (disk, end) = (&request.disk, request.offset + request.bytes as u64);
+        let disk = &request.disk;
+        let end = request.offset + request.bytes as u64;
         let start = request.offset / BLOCK_BYTES * BLOCK_BYTES;
         if end - start > BLOCK_BYTES {
             return fetch(reader, disk, request.offset..end).await;
@@ -163,7 +168,8 @@ impl Cache {
 }
 
 async fn fetch(reader: &mut Reader<'_>, disk: &str, range: Range<u64>) -> Result<Vec<u8>, Failure> {
-    let (start, mut data) = (range.start, vec![0; (range.end - range.start) as usize]);
+    let start = range.start;
+    let mut data = vec![0; (range.end - range.start) as usize];
     let copy = |offset: u64, piece: &[u8]| {
         data[(offset - start) as usize..][..piece.len()].copy_from_slice(piece);
         Ok(())

@@ -71,7 +71,8 @@ impl Source {
             Self::Direct(job) => vec![job.repository_name.clone()],
         };
         cancellable(session, "list the backups", async {
-            let (mut backups, mut failure) = (Vec::new(), None);
+            let mut backups = Vec::new();
+            let mut failure = None;
             for name in names {
                 match self.list_one(session, name, vm.to_owned()).await {
                     Ok(found) => backups.extend(found),

@@ -43,7 +43,8 @@ pub async fn run(session: &Session<'_>, args: &ImportArgs, to: &Path) -> Result<
         "path": target, "bytes": made.bytes, "written_bytes": made.written_bytes,
     });
     session.output.result(&json, || {
-        let (size, written) = (made.bytes >> 20, made.written_bytes >> 20);
+        let size = made.bytes >> 20;
+        let written = made.written_bytes >> 20;
         format!("{path}: raw disk of {size} MiB, {written} MiB written")
     })?;
     if !session.output.is_json() {
@@ -79,7 +80,9 @@ async fn convert(
         let exists = ImportError::Exists { path: target.to_owned() };
         return Err(failure(target, &exists, Exit::Conflict));
     }
-    let (source, format, with) = (args.source.clone(), args.format, args.with.clone());
+    let source = args.source.clone();
+    let format = args.format;
+    let with = args.with.clone();
     let convert = move |job: &_| -> Result<Source, Error> {
         Image::open(&source)?.to_raw(job, Some(format), &Companions::open(&with)?)
     };

@@ -45,8 +45,8 @@ pub async fn export(session: &Session<'_>, disk: String, to: &Path) -> Result<()
         let message = format!("{} already exists", to.display());
         return Err(Failure::new(Exit::Conflict, message).remedy("choose another file name"));
     }
-    let (what, request) =
-        (format!("export the key of disk {disk}"), v1::ExportDiskKeyRequest { disk });
+    let what = format!("export the key of disk {disk}");
+    let request = v1::ExportDiskKeyRequest { disk };
     let call = async |mut client: Encryption| client.export_disk_key(request.clone()).await;
     let exported = session.cluster()?.query(&what, &Subject::Cluster, call).await?;
     write_atomic(to, exported.key.as_bytes(), 0o600).map_err(|error| member_failure(&error))?;

@@ -111,7 +111,8 @@ pub async fn delete(
     kind: Kind,
     args: &DeleteVolumeArgs,
 ) -> Result<(), Failure> {
-    let (word, name) = (kind.word(), shell_word(&args.name));
+    let word = kind.word();
+    let name = shell_word(&args.name);
     let (command, question) = match kind {
         Kind::Disk | Kind::Image => {
             (format!("{word} delete {name}"), format!("Delete {word} {name} and all its data?"))

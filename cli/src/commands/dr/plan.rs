@@ -87,7 +87,8 @@ async fn run_plan(session: &Session<'_>, args: &RecoveryPlanRunArgs) -> Result<(
     if !args.failover {
         return conclude(session, &attempt(false).await?);
     }
-    let (name, options) = (shell_word(&args.name), options(args.at, args.frozen));
+    let name = shell_word(&args.name);
+    let options = options(args.at, args.frozen);
     let force = if args.force { " --force" } else { "" };
     let command = format!("dr plan run {name} --failover{options}{force}");
     fail_over(session, &command, args.dry_run, args.yes, attempt).await

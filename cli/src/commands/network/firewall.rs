@@ -38,7 +38,8 @@ pub(super) async fn of_network(
     let rules = match replacement(args) {
         None => super::get(cluster, &network).await?.firewall,
         Some(rules) => {
-            let (network, wanted) = (network.clone(), rules.clone());
+            let network = network.clone();
+            let wanted = rules.clone();
             let request = v1::SetFirewallRequest { network, rules: wanted, ..Default::default() };
             set(cluster, &owner, &Subject::Cluster, request).await?;
             rules
@@ -51,9 +52,11 @@ pub(super) async fn of_network(
 
 pub async fn vm_firewall(session: &Session<'_>, args: VmFirewallArgs) -> Result<(), Failure> {
     let cluster = session.cluster()?;
-    let (owner, mac) = (format!("VM {}", args.vm), args.mac.map(|mac| mac.to_string()));
+    let owner = format!("VM {}", args.vm);
+    let mac = args.mac.map(|mac| mac.to_string());
     if let Some(rules) = replacement(&args.rules) {
-        let (vm, mac) = (args.vm.clone(), mac.clone().unwrap_or_default());
+        let vm = args.vm.clone();
+        let mac = mac.clone().unwrap_or_default();
         let request = v1::SetFirewallRequest { vm, mac, rules, ..Default::default() };
         set(&cluster, &owner, &Subject::Vm(args.vm.clone()), request).await?;
     }

@@ -37,7 +37,8 @@ pub async fn run(
     if !returns || session.global.no_wait {
         return finish(session, cluster, reply).await;
     }
-    let (name, mut progress) = (node.name.clone(), Progress::new(session.output));
+    let name = node.name.clone();
+    let mut progress = Progress::new(session.output);
     let returned = before(cluster.deadline(), watch(cluster, node, drained.len(), &mut progress));
     let node = tokio::select! {
         node = returned => node.unwrap_or_else(|| Err(stopped_waiting("timed out", &name))),
@@ -71,7 +72,8 @@ async fn watch(
             return Err(Failure::new(Exit::Conflict, message)
                 .remedy(format!("they return with `bell node resume {name} --return`")));
         }
-        let (done, left) = (total.saturating_sub(left.len()), left.join(", "));
+        let done = total.saturating_sub(left.len());
+        let left = left.join(", ");
         progress.show_text(&format!(
             "node {name} is {phase}: {done} of {total} VMs done, still to return: {left}"
         ));
@@ -83,13 +85,15 @@ async fn watch(
 
 fn report(session: &Session<'_>, node: &v1::Node, drained: &[String]) -> Result<(), Failure> {
     let returned: Vec<&String> = drained.iter().filter(|vm| node.vms.contains(vm)).collect();
-    let (name, given_up) = (&node.name, given_up(node, drained));
+    let name = &node.name;
+    let given_up = given_up(node, drained);
     let json = json!({
         "node": node.to_json(), "task_ids": [], "tasks": null,
         "returned": returned, "not_returned": given_up,
     });
     session.output.result(&json, || {
-        let (back, all) = (returned.len(), drained.len());
+        let back = returned.len();
+        let all = drained.len();
         format!("node {name} is {}; {back} of {all} drained VMs are back", node.phase)
     })?;
     if given_up.is_empty() {

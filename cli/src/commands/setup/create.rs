@@ -306,7 +306,8 @@ async fn ensure_network(
     cluster_version: u32,
     open: impl Fn() -> Result<Cluster, Failure>,
 ) -> Result<Option<v1::Network>, Failure> {
-    let (cluster, output) = (open()?, run.session.output);
+    let cluster = open()?;
+    let output = run.session.output;
     if !plan.is_finished
         && let Some(obstacle) = network::obstacle(node, cluster_version)
     {
@@ -335,7 +336,8 @@ async fn ensure_network(
 
 fn show(run: &Run<'_>, plan: &Plan, ready: &Ready) -> Result<(), Failure> {
     let Ready { controller, context, storage, network, console, recovery_key } = ready;
-    let (output, file) = (run.session.output, run.session.contexts()?);
+    let output = run.session.output;
+    let file = run.session.contexts()?;
     let sudo = if admin::sudo_user().is_some() { "sudo " } else { "" };
     let bell = format!("{sudo}bell {}", cluster_options(run.session.global));
     let next = [

@@ -235,7 +235,8 @@ fn with_how_to_finish(failure: Failure) -> Failure {
 }
 
 fn show(run: &Run<'_>, roles: &[MemberRole], members: &[MemberConfig]) -> Result<(), Failure> {
-    let (host, output) = (run.host, run.session.output);
+    let host = run.host;
+    let output = run.session.output;
     let Some(member) = members.last() else { return Ok(()) };
     let is_changed = !host.is_finished(roles);
     let json = json!({
@@ -248,7 +249,8 @@ fn show(run: &Run<'_>, roles: &[MemberRole], members: &[MemberConfig]) -> Result
         let noun = |role: &MemberRole| if *role == Agent { node } else { "a controller" };
         let nouns: Vec<_> = roles.iter().map(noun).collect();
         let verb = if is_changed { "has joined" } else { "had already joined" };
-        let (name, cluster) = (&host.name, &member.cluster_name);
+        let name = &host.name;
+        let cluster = &member.cluster_name;
         format!("{name} {verb} the cluster {cluster}, and is running as {}.", nouns.join(" and "))
     })?;
     if is_changed && member.role == Controller && member.controllers.len() < CONTROLLERS_WANTED {

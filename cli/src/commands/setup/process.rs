@@ -155,7 +155,8 @@ fn agent_settings(layout: &Layout) -> Result<Option<PathBuf>, Failure> {
 fn notice_reboot(layout: &Layout) -> Result<(), Failure> {
     let kernel = Path::new(KERNEL_BOOT_ID);
     let current = read_text(kernel).map_err(|error| io_failure("read", kernel, &error))?;
-    let (path, runtime_dir) = (boot_id_file(layout), layout.runtime_dir());
+    let path = boot_id_file(layout);
+    let runtime_dir = layout.runtime_dir();
     if read_text(&path).is_ok_and(|last| last != current) && runtime_dir.exists() {
         std::fs::remove_dir_all(&runtime_dir)
             .map_err(|error| io_failure("remove", &runtime_dir, &error))?;

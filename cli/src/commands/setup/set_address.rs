@@ -127,7 +127,8 @@ fn update_endpoints(context: &mut Context, Edit { old, new, .. }: &Edit) {
         addresses.extend(config.controllers.iter().map(|it| it.api_addr()));
         addresses
     };
-    let (before, after) = (addresses(old), addresses(new));
+    let before = addresses(old);
+    let after = addresses(new);
     context.endpoints.retain(|it| after.contains(it) || !before.contains(it));
     for address in after.into_iter().rev().filter(|it| !before.contains(it)) {
         if !context.endpoints.contains(&address) {

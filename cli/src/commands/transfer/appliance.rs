@@ -26,7 +26,8 @@ impl<'a> Plan<'a> {
         options: v1::ApplianceOptions,
     ) -> Result<Self, Failure> {
         name.iter().try_for_each(|name| check_name(name))?;
-        let (name, storage) = (name.unwrap_or_default(), storage.unwrap_or_default());
+        let name = name.unwrap_or_default();
+        let storage = storage.unwrap_or_default();
         let request = v1::PlanImportRequest { appliance: None, name, storage, vm: Some(options) };
         let plan = Self { cluster, request };
         plan.ask(None).await.map(|_| plan)
@@ -61,7 +62,8 @@ impl<'a> Plan<'a> {
         plan.notes.iter().for_each(|note| session.output.note(note));
         plan.warnings.iter().for_each(|warning| session.output.warning(warning));
         let file = local.run(move |job| pack(job, archive, configuration.as_deref())).await?;
-        let (name, bytes) = (plan.spec.unwrap_or_default().name, file.bytes());
+        let name = plan.spec.unwrap_or_default().name;
+        let bytes = file.bytes();
         let destination = Destination::for_vm(self.cluster, options, self.request.storage, from);
         let task = destination.upload(&mut local, &name, file, bytes).await?.task;
         let what = std::mem::take(&mut local.what);

@@ -56,7 +56,8 @@ pub async fn export(session: &Session<'_>, args: ExportArgs) -> Result<(), Failu
         Some(name) => name,
         None => {
             let subject = Subject::Vm(vm_name.clone().unwrap_or_default());
-            let (storage, detach) = (storage.unwrap_or_default(), session.global.detach);
+            let storage = storage.unwrap_or_default();
+            let detach = session.global.detach;
             let request =
                 v1::ExportRequest { vm: vm.id.clone(), storage, keep_running: true, detach };
             let call = async |mut client: Transfers| client.export_vm(request.clone()).await;
@@ -111,8 +112,10 @@ async fn download(
     partial: NamedTempFile,
     to: &Path,
 ) -> Result<u64, Failure> {
-    let (mut meter, unwritable) = (Meter::new(session.output), |error| unwritable(to, &error));
-    let (mut retries, mut furthest_bytes) = (Retries::default(), 0);
+    let mut meter = Meter::new(session.output);
+    let unwritable = |error| unwritable(to, &error);
+    let mut retries = Retries::default();
+    let mut furthest_bytes = 0;
     let mut frames = request_frames(cluster, what, &request).await?;
     loop {
         let received = receive(&mut frames, &mut request, partial.as_file(), &mut meter).await;

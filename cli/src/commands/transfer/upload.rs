@@ -129,7 +129,8 @@ impl<'a> Destination<'a> {
             storage::get(self.cluster, name).await?;
         }
         let Product::Volume(kind) = self.product else { return Ok(()) };
-        let (word, volumes) = (kind.word(), volume::all(self.cluster, kind).await?);
+        let word = kind.word();
+        let volumes = volume::all(self.cluster, kind).await?;
         let Some(volume) = volumes.iter().find(|it| it.state != "deleting" && it.name == name)
         else {
             return Ok(());
@@ -205,7 +206,8 @@ impl<'a> Destination<'a> {
             ..Default::default()
         };
         let (mut client, found) = local.or_cancelled(self.find(self.cluster, name)).await??;
-        let (can_resume, raw) = (!matches!(found, Found::Unsupported), Arc::new(raw));
+        let can_resume = !matches!(found, Found::Unsupported);
+        let raw = Arc::new(raw);
         let mut upload = found.own(&header).unwrap_or_default();
         let mut retries = Retries::default();
         loop {
@@ -229,7 +231,8 @@ impl<'a> Destination<'a> {
                     } else if retries.are_exhausted() {
                         return Err(failure.remedy(REPEAT));
                     }
-                    (client, upload) = (*other, next);
+                    client = *other;
+                    upload = next;
                 }
                 Ok(Ok(Next::Done(volume))) => return Ok(*volume),
                 Ok(Err(failure)) => return Err(failure),
@@ -313,7 +316,8 @@ async fn attempt(
             std::iter::once(v1::UploadFrame { header: Some(first), data: None }).chain(data);
         client.upload(tokio_stream::iter(first).chain(ReceiverStream::new(receiver))).await
     });
-    let (raw, offset) = (Arc::clone(raw), header.offset);
+    let raw = Arc::clone(raw);
+    let offset = header.offset;
     let early = tokio::select! {
         biased;
         sent = local.resume(offset, move |job| send(job, &header, &raw, &frames)) => sent.map(|()| None).map_err(Stop::Local)?,
@@ -335,7 +339,8 @@ fn send(
     raw: &Source,
     frames: &mpsc::Sender<v1::UploadFrame>,
 ) -> Result<(), Error> {
-    let (step, total_bytes) = (format!("uploading {}", header.name), header.bytes);
+    let step = format!("uploading {}", header.name);
+    let total_bytes = header.bytes;
     let put = |offset, data: &[u8], last| {
         let data = Some(v1::DataFrame {
             offset,

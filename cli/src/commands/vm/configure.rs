@@ -17,7 +17,8 @@ use crate::parse::{DiskArg, DiskSource};
 
 pub async fn set(session: &Session<'_>, args: &SetArgs) -> Result<(), Failure> {
     let vm = &args.vm;
-    let (changes, hardware) = (args.changes(), args.hardware_changes());
+    let changes = args.changes();
+    let hardware = args.hardware_changes();
     let name = args.name.clone().unwrap_or_default();
     let sets_nothing = changes == v1::VmChanges::default()
         && hardware == v1::HardwareChanges::default()
@@ -274,7 +275,8 @@ async fn accept_disk(
     disk: String,
 ) -> Result<(), Failure> {
     let path = resolve::disk_path(cluster, &vm, disk).await?;
-    let (name, file) = (shell_word(&vm), shell_word(&path));
+    let name = shell_word(&vm);
+    let file = shell_word(&path);
     let question = format!(
         "Let VM {name} continue on the file that is now at {file}? If its content is not what the guest last \
          wrote, data is lost and the guest can corrupt its file systems."

@@ -28,7 +28,8 @@ pub async fn create(session: &Session<'_>, args: &CreateArgs) -> Result<(), Fail
     if draft.new_disks().is_empty() && is_plain && !draft.encrypt {
         let request = create_request(session, &cluster, &draft).await?;
         let request = v1::CreateVmRequest { start: args.start, ..request };
-        let (what, subject) = (format!("create VM {name}"), Subject::NewVm(name));
+        let what = format!("create VM {name}");
+        let subject = Subject::NewVm(name);
         let reply =
             cluster.act(&what, &subject, async |mut c| c.create_vm(request.clone()).await).await?;
         // An older leader silently ignores `affinity`, so check that it was applied.
@@ -89,7 +90,8 @@ pub async fn provision(
         detach,
     };
     let name = &draft.spec.name;
-    let (what, subject) = (format!("create VM {name}"), Subject::NewVm(name.to_owned()));
+    let what = format!("create VM {name}");
+    let subject = Subject::NewVm(name.to_owned());
     let call = async |mut client: Machines| client.provision_vm(request.clone()).await;
     let provision = async {
         let stream = cluster.change(&what, &subject, call).await?;
@@ -107,7 +109,8 @@ pub async fn provision(
 pub async fn clone(session: &Session<'_>, args: VmCloneArgs) -> Result<(), Failure> {
     let network = static_network(&args.network)?;
     let cluster = session.cluster()?;
-    let (what, subject) = (format!("clone VM {}", args.vm), Subject::NewVm(args.name.clone()));
+    let what = format!("clone VM {}", args.vm);
+    let subject = Subject::NewVm(args.name.clone());
     let request = v1::CloneRequest {
         vm: args.vm,
         name: args.name.clone(),

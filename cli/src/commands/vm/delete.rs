@@ -56,11 +56,13 @@ pub async fn delete(
         if delete_disks && has_disks { unshared_disks(&cluster, &vms).await? } else { Vec::new() };
     let to_delete = if delete_disks { Some(doomed.as_slice()) } else { None };
     confirm(session, args, &vms, to_delete)?;
-    let (mut deletions, mut gone) = (Vec::new(), Vec::new());
+    let mut deletions = Vec::new();
+    let mut gone = Vec::new();
     for vm in &vms {
         let name = single.unwrap_or(name_of(vm));
         let failure = delete_vm(&cluster, name, vm, to_delete, &mut gone).await.err();
-        let (name, is_deleted) = (name.to_owned(), failure.is_none());
+        let name = name.to_owned();
+        let is_deleted = failure.is_none();
         deletions.push(Deletion { name, is_deleted, failure, ..Deletion::default() });
     }
     // Handle the disks last: a disk that several of these VMs share is in use until the last one is deleted.
@@ -159,7 +161,8 @@ async fn delete_vm(
     doomed: Option<&[v1::Volume]>,
     gone: &mut Vec<String>,
 ) -> Result<(), Failure> {
-    let (what, subject) = (format!("delete VM {name}"), Subject::Vm(name.to_owned()));
+    let what = format!("delete VM {name}");
+    let subject = Subject::Vm(name.to_owned());
     let own = || doomed.into_iter().flatten().filter(|disk| uses(vm, disk));
     if own().next().is_some() || (doomed.is_some() && !vm.checkpoints.is_empty()) {
         // An empty `only_disks` would delete all of the VM's disks. To keep the list from being empty, add the VM's ID,
@@ -228,7 +231,8 @@ impl Deletion {
     }
 
     fn text(&self, session: &Session<'_>, delete_disks: bool) -> String {
-        let (vm, options) = (&self.name, cluster_options(session.global));
+        let vm = &self.name;
+        let options = cluster_options(session.global);
         let headline =
             if self.deleted_disks.is_empty() && !(delete_disks && self.kept_disks.is_empty()) {
                 format!("VM {vm} deleted; its disks were kept")
@@ -262,7 +266,8 @@ pub async fn discard(session: &Session<'_>, args: &ConfirmArgs) -> Result<(), Fa
     let what = "discard the saved state of";
     let reply =
         act(cluster, what, &args.vm, request, async |mut c, r| c.discard_vm(r).await).await?;
-    let (vm, task_id) = (reply.vm.clone().unwrap_or_default(), reply.task);
+    let vm = reply.vm.clone().unwrap_or_default();
+    let task_id = reply.task;
     match tokio::time::timeout(REMOVAL_TIMEOUT, finish(session, cluster, reply)).await {
         Ok(finished) => finished,
         Err(_) => {

@@ -15,8 +15,10 @@ pub async fn run(
     cluster: &Cluster,
     DiskMoveArgs { vm, disk, all, to, encrypt, keep_source, bandwidth }: DiskMoveArgs,
 ) -> Result<(), Failure> {
-    let (what, subject) = (format!("move a disk of VM {vm}"), Subject::Vm(vm.clone()));
-    let (disk, bytes_per_s) = (disk.unwrap_or_default(), bandwidth.unwrap_or(0));
+    let what = format!("move a disk of VM {vm}");
+    let subject = Subject::Vm(vm.clone());
+    let disk = disk.unwrap_or_default();
+    let bytes_per_s = bandwidth.unwrap_or(0);
     require_encryption(cluster, encrypt).await?;
     let request = v1::MoveDiskRequest {
         vm,

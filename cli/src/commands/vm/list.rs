@@ -59,7 +59,8 @@ async fn watch(
 ) -> Result<(), Failure> {
     let mut shown = None;
     loop {
-        let (json, table) = (vms.to_json(), vms_table(&vms));
+        let json = vms.to_json();
+        let table = vms_table(&vms);
         let look =
             Some(if session.output.is_json() { json.to_string() } else { table.render(None) });
         if look != shown {
@@ -81,7 +82,8 @@ async fn watch(
                     session.output.warning(
                         "The cluster does not answer, so this list is out of date; retrying.",
                     );
-                    (has_warned, shown) = (true, None);
+                    has_warned = true;
+                    shown = None;
                 }
             }
         };
@@ -97,7 +99,8 @@ async fn all(cluster: &Cluster) -> Result<Vec<v1::Vm>, Failure> {
 
 /// The VMs that match, in the order of `ListVms`: by ID.
 pub async fn find(cluster: &Cluster, filter: &v1::FindVmsRequest) -> Result<Vec<v1::Vm>, Failure> {
-    let (mut request, mut vms) = (filter.clone(), Vec::new());
+    let mut request = filter.clone();
+    let mut vms = Vec::new();
     loop {
         let call =
             async |mut client: Machines| if_implemented(client.find_vms(request.clone()).await);

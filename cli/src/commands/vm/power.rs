@@ -65,7 +65,8 @@ impl Verb {
                 let answer = it.reboot_vm(request.clone()).await;
                 if detach { answer.map(|reply| reply.map(Some)) } else { if_implemented(answer) }
             };
-            let (what, subject) = (format!("reboot VM {name}"), Subject::Vm(name.to_owned()));
+            let what = format!("reboot VM {name}");
+            let subject = Subject::Vm(name.to_owned());
             if let Some(reply) = cluster.change(&what, &subject, call).await? {
                 return Ok(reply);
             }
@@ -288,7 +289,8 @@ pub async fn plan(
     via: Option<String>,
 ) -> Result<(), Failure> {
     let cluster = &session.cluster()?;
-    let (node, via) = (to.unwrap_or_default(), via.unwrap_or_default());
+    let node = to.unwrap_or_default();
+    let via = via.unwrap_or_default();
     let plan_of = async |vm: &str| {
         let request =
             v1::MigrateVmRequest { vm: vm.to_owned(), node: node.clone(), via: via.clone() };

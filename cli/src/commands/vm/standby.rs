@@ -31,7 +31,8 @@ pub async fn protect(session: &Session<'_>, args: ProtectArgs) -> Result<(), Fai
     let policy = args.when_outrun.or(current).unwrap_or_else(|| "slow-down".into());
     let mut vm = set(session, cluster, &args.vm, policy).await?;
     if !session.global.no_wait {
-        let (name, mut progress) = (name_of(&vm).to_owned(), Progress::new(session.output));
+        let name = name_of(&vm).to_owned();
+        let mut progress = Progress::new(session.output);
         let settled = tokio::select! {
             vm = before(cluster.deadline(), watch(cluster, vm, &mut progress)) => {
                 vm.unwrap_or_else(|| Err(stopped_waiting("timed out", &name)))
@@ -41,7 +42,8 @@ pub async fn protect(session: &Session<'_>, args: ProtectArgs) -> Result<(), Fai
         progress.finish();
         vm = settled?;
     }
-    let (name, shown) = (name_of(&vm), vm.standby.clone().unwrap_or_default());
+    let name = name_of(&vm);
+    let shown = vm.standby.clone().unwrap_or_default();
     if shown.state == "blocked" {
         session.output.warning(&format!(
             "the standby would not take over from a lost host: {}",

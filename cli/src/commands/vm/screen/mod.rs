@@ -68,7 +68,8 @@ pub async fn send_keys(session: &Session<'_>, args: &SendKeysArgs) -> Result<(),
         given => given.unwrap_or_default().to_owned(),
     };
     let requests = requests(args, &text)?;
-    let (cluster, what) = (session.cluster()?, format!("send keys to VM {}", args.vm));
+    let cluster = session.cluster()?;
+    let what = format!("send keys to VM {}", args.vm);
     let mut sent = 0;
     for request in requests {
         let call = async |mut client: Screens| client.send_keys(request.clone()).await;

@@ -41,7 +41,9 @@ const HANDSHAKE_REPLY_BYTES: usize = 12 + 2 + 4;
 const READ_BYTES: usize = 4096;
 
 pub async fn serve(session: &Session<'_>, args: &VncArgs) -> Result<(), Failure> {
-    let (cluster, vm, output) = (session.cluster()?, args.vm.as_str(), session.output);
+    let cluster = session.cluster()?;
+    let vm = args.vm.as_str();
+    let output = session.output;
     // Take a screenshot before listening, so that an error that would affect every viewer is reported at once.
     super::picture(&cluster, &opening(vm), vm).await?;
     let listener = listen(args.port).await?;
@@ -49,7 +51,8 @@ pub async fn serve(session: &Session<'_>, args: &VncArgs) -> Result<(), Failure>
     let password = Password::random();
     announce(session, vm, &listener, &password)?;
     let mut listener = Some(listener);
-    let (mut logins, mut viewers) = (FuturesUnordered::new(), FuturesUnordered::new());
+    let mut logins = FuturesUnordered::new();
+    let mut viewers = FuturesUnordered::new();
     let mut wrong_passwords = 0;
     while listener.is_some() || !viewers.is_empty() {
         tokio::select! {
@@ -104,7 +107,9 @@ fn announce(
     password: &Password,
 ) -> Result<(), Failure> {
     let address = listener.local_addr().map_err(cannot_accept)?;
-    let (host, port, password) = (address.ip(), address.port(), password.text());
+    let host = address.ip();
+    let port = address.port();
+    let password = password.text();
     let json = json!({ "vm": vm, "address": host.to_string(), "port": port, "password": password });
     session.output.result(&json, || format!("Address:  {address}\nPassword: {password}"))?;
     session.output.note(&format!(
@@ -133,7 +138,8 @@ async fn log_in(
     socket.write_all(rfb::VERSION).await?;
     let mut handshake = Handshake::new(Some(challenge));
     while !handshake.is_done() {
-        let (mut message, mut reply) = (vec![0; handshake.expected_bytes()], Vec::new());
+        let mut message = vec![0; handshake.expected_bytes()];
+        let mut reply = Vec::new();
         socket.read_exact(&mut message).await?;
         let step = handshake.step(&message, &mut reply);
         let written = socket.write_all(&reply).await;
