@@ -14,6 +14,7 @@ pub(super) mod policy;
 mod reader;
 mod recovery;
 pub(super) mod repository;
+pub(super) mod retention;
 mod secrets;
 mod serve;
 mod source;

@@ -13,6 +13,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tonic::Status;
 
 use crate::support::Ran;
+use crate::terminal::Terminal;
 
 const ID: &str = "5f1c9a0e7b3d2c48";
 /// 2026-03-01 13:33:20.123 UTC.
@@ -242,6 +243,35 @@ fn a_policy_takes_the_time_zone_of_this_machine() {
     expect(&unknown, 0, "TZ is `Mars/Base`, which is not a known time zone, so UTC is used");
     assert!(!unknown.stderr.contains("this machine's time zone"), "{unknown:?}");
     assert_eq!(state.lock().last::<BackupPolicy>().time_zone, "UTC");
+}
+
+#[test]
+fn a_policy_that_would_keep_less_warns_and_asks_on_a_terminal() {
+    let (lab, state) = mock::serve();
+    let set = "backup policy set nightly --vm a --schedule @daily --time-zone UTC";
+    let created = lab.bell(&format!("{set} --keep-daily 7 --keep-monthly 12"));
+    assert!(created.code == 0 && !created.stderr.contains("fewer"), "{created:?}");
+    let old: BackupPolicy = state.lock().last();
+    state.lock().policies = vec![old.clone()];
+    let file = lab.file(
+        "site.toml",
+        "[[backup_policies]]\nname = 'nightly'\nvms = ['a']\nschedule = '@daily'\nkeep = { daily = 14 }\n",
+    );
+    let lines = [format!("{set} --keep-daily 14"), format!("apply -f {file}")];
+    for line in &lines {
+        let mut terminal = Terminal::new();
+        let mut bell = terminal.start(&lab, line);
+        terminal.expect("[y/N]");
+        terminal.type_keys(b"n\n");
+        assert_eq!(bell.wait().unwrap().code(), Some(2), "{line}");
+        assert_eq!(state.lock().last::<BackupPolicy>(), old, "{line}");
+    }
+    for line in &lines {
+        expect(&lab.bell(line), 0, "monthly 0 instead of 12");
+        assert_eq!(state.lock().last::<BackupPolicy>().keep.unwrap().daily, 14);
+        let terminal = Terminal::new();
+        assert!(terminal.start(&lab, &format!("{line} --yes")).wait().unwrap().success());
+    }
 }
 
 #[test]

@@ -10,7 +10,7 @@ use rustix::termios::{LocalModes, Termios, Winsize, tcgetattr, tcsetwinsize};
 
 use crate::support::{Behaviour, Lab};
 
-struct Terminal {
+pub struct Terminal {
     /// The operator's side of the terminal.
     person: File,
     /// The command's side of the pseudo-terminal. It is kept open so that the test can inspect the termios settings.
@@ -19,7 +19,7 @@ struct Terminal {
 }
 
 impl Terminal {
-    fn new() -> Self {
+    pub fn new() -> Self {
         let person = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).unwrap();
         grantpt(&person).unwrap();
         unlockpt(&person).unwrap();
@@ -30,13 +30,13 @@ impl Terminal {
         Self { person: File::from(person), device, seen: String::new() }
     }
 
-    fn start(&self, lab: &Lab, line: &str) -> Child {
+    pub fn start(&self, lab: &Lab, line: &str) -> Child {
         let end = || Stdio::from(self.device.try_clone().unwrap());
         lab.command(line).stdin(end()).stdout(end()).stderr(end()).spawn().unwrap()
     }
 
     /// Reads until the text has appeared. If it never does, the test runner's timeout ends the test.
-    fn expect(&mut self, text: &str) {
+    pub fn expect(&mut self, text: &str) {
         let mut buffer = [0; 1024];
         while !self.seen.contains(text) {
             let length = self.person.read(&mut buffer).unwrap();
@@ -44,7 +44,7 @@ impl Terminal {
         }
     }
 
-    fn type_keys(&mut self, keys: &[u8]) {
+    pub fn type_keys(&mut self, keys: &[u8]) {
         self.person.write_all(keys).unwrap();
     }
 

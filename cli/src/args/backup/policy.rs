@@ -36,7 +36,8 @@ pub enum BackupPolicyCommand {
 /// Create a policy, or replace the one of that name as a whole
 ///
 /// After each run, the --keep options are applied to the backups that this policy took of the VMs that it still covers,
-/// as by `bell backup prune`. Without them, all are kept. A run that fails or is missed appears in
+/// as by `bell backup prune`. Without them, all are kept. Repeat each rule that is to stay: if the policy would keep
+/// fewer backups than before, the command warns, and asks on a terminal. A run that fails or is missed appears in
 /// `bell event list`.
 #[derive(Args, Debug)]
 #[command(
@@ -92,6 +93,9 @@ pub struct BackupPolicyArgs {
     /// How long the guest agent has to answer in a test [default: 10m]
     #[arg(long, value_name = "TIME", requires = "test_schedule", value_parser = parse::whole_seconds)]
     pub agent_wait: Option<u32>,
+    /// Do not ask for confirmation on a terminal
+    #[arg(short, long)]
+    pub yes: bool,
 }
 
 fn retention(text: &str) -> Result<v1::Retention, &'static str> {

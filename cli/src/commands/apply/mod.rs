@@ -34,6 +34,7 @@ pub async fn run(session: &Session<'_>, args: ApplyArgs) -> Result<(), Failure> 
     let steps = plan(&cluster, &wanted, args.dry_run, &mut ignored, &mut warnings).await?;
     notes.extend(ignored.notes());
     notes.iter().for_each(|note| session.output.note(note));
+    warnings.extend(steps.iter().filter_map(|step| step.pruning.clone()));
     for warning in warnings {
         session.output.warning(&warning);
     }
@@ -50,11 +51,7 @@ pub async fn run(session: &Session<'_>, args: ApplyArgs) -> Result<(), Failure> 
         return session.output.result(&json, || format!("{listing}\n\nNothing was changed."));
     }
     session.output.note(&format!("{listing}\n"));
-    if steps.iter().any(|step| step.is_disruptive) {
-        let command = format!("apply -f {}", shell_word(&args.file));
-        let question = "The changes marked with ! delete or stop something. Continue?";
-        session.confirm(args.yes, &command, question, "`--dry-run` only shows the changes")?;
-    }
+    confirm(session, &args, &steps)?;
     let count = steps.len();
     let handovers = handover::list(&steps);
     for (done, step) in steps.into_iter().enumerate() {
@@ -81,6 +78,20 @@ pub async fn run(session: &Session<'_>, args: ApplyArgs) -> Result<(), Failure> 
     }
     let plural = if count == 1 { "" } else { "s" };
     session.output.result(&json, || format!("Made {count} change{plural}."))
+}
+
+fn confirm(session: &Session<'_>, args: &ApplyArgs, steps: &[Step]) -> Result<(), Failure> {
+    let command = format!("apply -f {}", shell_word(&args.file));
+    let instead = "`--dry-run` only shows the changes";
+    if steps.iter().any(|step| step.is_disruptive) {
+        let question = "The changes marked with ! delete or stop something. Continue?";
+        return session.confirm(args.yes, &command, question, instead);
+    }
+    if steps.iter().any(|step| step.pruning.is_some()) {
+        let question = "A policy will keep fewer backups. Continue?";
+        return session.confirm_on_terminal(args.yes, &command, question, instead);
+    }
+    Ok(())
 }
 
 async fn plan(

@@ -11,7 +11,7 @@ use super::file::{Presence, Wanted, about};
 use super::step::{Step, Work};
 use crate::client::Cluster;
 use crate::commands::access::require_version_3;
-use crate::commands::backup::{policy, repository};
+use crate::commands::backup::{policy, repository, retention};
 use crate::exit::Failure;
 use crate::output::escape;
 use crate::parse::{self, NameError, SizeError, TimeError};
@@ -188,7 +188,8 @@ fn step(
             compare_fields(is, &wanted, &mut differences);
             let details =
                 differences.0.iter().map(|it| it.replace("test_wait_s:", "agent_wait (s):"));
-            Some(step("change", Work::SetPolicy(wanted.into())).with(details))
+            let pruning = retention::warning(is, &wanted);
+            Some(Step { pruning, ..step("change", Work::SetPolicy(wanted.into())).with(details) })
         }
         Some(_) => None,
     })

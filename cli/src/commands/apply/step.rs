@@ -41,6 +41,8 @@ pub struct Step {
     pub details: Vec<String>,
     /// Whether the step needs confirmation.
     pub is_disruptive: bool,
+    /// Says which backups the step will cause to be pruned. Scripts may make such a change without `--yes`.
+    pub pruning: Option<String>,
     pub work: Work,
     pub ties: Ties,
 }
@@ -104,6 +106,7 @@ impl Step {
             vm_id: None,
             details: Vec::new(),
             is_disruptive,
+            pruning: None,
             work,
             ties: Ties::default(),
         }

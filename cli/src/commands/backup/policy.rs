@@ -4,7 +4,7 @@ use bellwether_proto::v1;
 use bellwether_types::text::excerpt;
 use serde_json::json;
 
-use super::{invalid_tz, time_zone};
+use super::{invalid_tz, retention, time_zone};
 use crate::args::{BackupPolicyArgs, BackupPolicyCommand};
 use crate::client::{BackupRecovery, Backups, Cluster};
 use crate::commands::Session;
@@ -88,6 +88,7 @@ async fn set(session: &Session<'_>, args: BackupPolicyArgs) -> Result<(), Failur
     };
     let are_used = !request.copy_to.is_empty() || !request.test_schedule.is_empty();
     require_version_3(&session.cluster()?, "copies and restore tests", are_used).await?;
+    confirm_retention(session, &request, args.yes).await?;
     let call = async |mut client: Backups| client.set_backup_policy(request.clone()).await;
     let policy = session.cluster()?.change(&what, &Subject::Backup, call).await?;
     if is_zone_assumed {
@@ -97,6 +98,25 @@ async fn set(session: &Session<'_>, args: BackupPolicyArgs) -> Result<(), Failur
         ));
     }
     show(session, &policy)
+}
+
+/// Warns, and asks on a terminal, if `new` replaces a policy that keeps more.
+async fn confirm_retention(
+    session: &Session<'_>,
+    new: &v1::BackupPolicy,
+    yes: bool,
+) -> Result<(), Failure> {
+    let existing = match all(&session.cluster()?).await {
+        // Setting a policy does not need the permission to list them.
+        Err(failure) if failure.exit == Exit::Forbidden => return Ok(()),
+        existing => existing?,
+    };
+    let Some(old) = existing.iter().find(|policy| policy.name == new.name) else { return Ok(()) };
+    let Some(warning) = retention::warning(old, new) else { return Ok(()) };
+    session.output.warning(&warning);
+    let instead =
+        format!("give each rule that is to stay; see `bell backup policy show {}`", new.name);
+    session.confirm_on_terminal(yes, "backup policy set", "Replace the policy?", &instead)
 }
 
 fn show(session: &Session<'_>, policy: &v1::BackupPolicy) -> Result<(), Failure> {
