@@ -219,7 +219,9 @@ fn own_capabilities(config: &AgentConfig) -> Vec<String> {
     ];
     let mut capabilities = Vec::from(always.map(String::from));
     capabilities.extend(Setting::named().map(Setting::agent_capability));
-    capabilities.extend(config.owner_fencing.then(|| capability::OWNER_FENCING.into()));
+    if config.owner_fencing {
+        capabilities.push(capability::OWNER_FENCING.into());
+    }
     let has_networks = config.manage_networks && networks::is_supported();
     if has_networks {
         capabilities.extend([capability::NETWORKS, capability::ADDRESS_FILTER].map(String::from));

@@ -78,7 +78,9 @@ pub async fn follow_packages(
     loop {
         tokio::time::sleep(std::mem::replace(&mut pause, interval)).await;
         if let Ok(mut now) = ask::<Vec<String>>(vmm, "capabilities").await {
-            now.extend(secure_boot.is_enforced(vmm).await.then(|| capability::SECURE_BOOT.into()));
+            if secure_boot.is_enforced(vmm).await {
+                now.push(capability::SECURE_BOOT.into());
+            }
             capabilities.send_modify(|known| update_packages(known, now));
         }
     }

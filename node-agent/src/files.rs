@@ -413,5 +413,8 @@ fn parse_path(text: &str) -> Result<PathBuf, Status> {
 }
 
 fn parse_optional_path(text: &str) -> Result<Option<PathBuf>, Status> {
-    (!text.is_empty()).then(|| parse_path(text)).transpose()
+    if text.is_empty() {
+        return Ok(None);
+    }
+    parse_path(text).map(Some)
 }

@@ -127,11 +127,15 @@ impl Agent for AgentService {
             let problems = details.iter().map(|it| it.text.clone()).collect();
             v1::InspectReply { problems, details, full_directory: String::new() }
         };
-        let turn = match is_readiness_test.then(|| readiness::TESTS.begin(&spec, INSPECT_MAX)) {
-            Some(None) => return Ok(Response::new(reply(timed_out))),
-            turn => turn,
-        };
-        let vmm = is_readiness_test.then(|| self.registry.node().launcher.vmm.clone());
+        let mut turn = None;
+        let mut vmm = None;
+        if is_readiness_test {
+            turn = readiness::TESTS.begin(&spec, INSPECT_MAX);
+            if turn.is_none() {
+                return Ok(Response::new(reply(timed_out)));
+            }
+            vmm = Some(self.registry.node().launcher.vmm.clone());
+        }
         let keys = self.registry.node().keys.clone();
         let look = tokio::task::spawn_blocking(move || {
             let _turn = turn;

@@ -80,7 +80,7 @@ impl NodeSession {
     pub fn registered(&self, lease_ms: u64, storage: &str) {
         let mut inner = self.inner.lock();
         inner.lease_ms = lease_ms;
-        inner.storage = (!storage.is_empty()).then(|| storage.into());
+        inner.storage = if storage.is_empty() { None } else { Some(storage.into()) };
         inner.last_contact = Some(clock::now());
     }
 

@@ -48,8 +48,8 @@ pub fn collapse_in_background(
             }
             match scan(&ram, &may_work) {
                 Ok(scan) => {
-                    scanned_at_bytes =
-                        bytes.filter(|_| scan.is_complete && scan.refused + scan.busy == 0);
+                    let is_done = scan.is_complete && scan.refused + scan.busy == 0;
+                    scanned_at_bytes = if is_done { bytes } else { None };
                     pause += scan.pause();
                 }
                 Err(error) => return tracing::warn!(%error, "guest memory keeps its small pages"),

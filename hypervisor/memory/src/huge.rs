@@ -62,7 +62,10 @@ pub(crate) fn khugepaged_hides_data() -> bool {
     // The file stays open, because the setting can change and a jailed VMM cannot open it again.
     static SETTING: LazyLock<Option<std::io::Result<File>>> = LazyLock::new(|| {
         let kernel = rustix::system::uname();
-        is_before_6_4(&kernel.release().to_string_lossy()).then(|| File::open(SHMEM_POLICY))
+        if !is_before_6_4(&kernel.release().to_string_lossy()) {
+            return None;
+        }
+        Some(File::open(SHMEM_POLICY))
     });
     // A collapse may still be under way after the setting was turned off.
     static WAS_ON: AtomicBool = AtomicBool::new(false);

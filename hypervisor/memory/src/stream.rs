@@ -239,7 +239,7 @@ impl Tally {
         stats.bytes += pages * PAGE_SIZE;
         stats.busy += since.map(|at| at.elapsed()).unwrap_or_default();
         *sending += streams;
-        *since = (*sending > 0).then(Instant::now);
+        *since = if *sending > 0 { Some(Instant::now()) } else { None };
     }
 }
 

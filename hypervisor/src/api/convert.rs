@@ -109,7 +109,7 @@ fn invalid(field: &str, value: &str) -> Status {
 }
 
 fn path(text: String) -> Option<PathBuf> {
-    (!text.is_empty()).then(|| PathBuf::from(text))
+    if text.is_empty() { None } else { Some(PathBuf::from(text)) }
 }
 
 pub fn to_status(view: &View) -> v1::VmmStatus {

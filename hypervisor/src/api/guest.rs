@@ -17,8 +17,10 @@ impl Guest for Service {
         request: Request<GuestSettings>,
     ) -> Result<Response<GuestInfo>, Status> {
         let GuestSettings { values, heartbeat_restart_s, monitor, .. } = request.into_inner();
-        let restart_after =
-            (heartbeat_restart_s > 0).then(|| Duration::from_secs(heartbeat_restart_s.into()));
+        let restart_after = match heartbeat_restart_s {
+            0 => None,
+            seconds => Some(Duration::from_secs(seconds.into())),
+        };
         let machine = self.machine()?;
         let guest = &machine.guest;
         guest.set_monitor(monitor.map(to_monitor));
@@ -56,8 +58,8 @@ fn to_info(report: Report, machine: &Machine) -> GuestInfo {
     let addresses = addresses.iter().map(ToString::to_string).collect();
     let (heartbeat, thaw_overdue) = (report.health.word().into(), report.is_thaw_overdue);
     let (application, application_detail) = machine.guest.application();
-    let (application, machine) =
-        (application.into(), machine.spec.is_revised().then(|| describe(machine)));
+    let application = application.into();
+    let machine = if machine.spec.is_revised() { Some(describe(machine)) } else { None };
     GuestInfo {
         heartbeat,
         application,

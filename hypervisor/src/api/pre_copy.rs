@@ -75,7 +75,10 @@ pub fn to_ports(request: &ReceiveRequest) -> Result<Ports, Status> {
     let ports = || {
         let (first, last) =
             (request.first_port.try_into().ok()?, request.last_port.try_into().ok()?);
-        (first <= last).then_some(Ports { ip: request.ip.parse().ok()?, first, last })
+        if first > last {
+            return None;
+        }
+        Some(Ports { ip: request.ip.parse().ok()?, first, last })
     };
     ports().ok_or_else(|| Status::invalid_argument("give an IP address and a range of TCP ports"))
 }

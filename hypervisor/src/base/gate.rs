@@ -374,10 +374,11 @@ impl Gate {
     /// standby counts like a pause that has just ended.
     pub fn open_since(&self) -> Option<u64> {
         let inside = self.inside.lock();
-        inside
-            .first_entry_ns
-            .filter(|_| self.is_open())
-            .map(|it| it.max(self.barrier.stalled_at_ns()))
+        let first_entry_ns = inside.first_entry_ns?;
+        if !self.is_open() {
+            return None;
+        }
+        Some(first_entry_ns.max(self.barrier.stalled_at_ns()))
     }
 
     /// Waits until a vCPU has entered the guest. Returns the CLOCK_BOOTTIME of that entry.

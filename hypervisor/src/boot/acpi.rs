@@ -168,7 +168,8 @@ fn madt(platform: &Platform) -> Vec<u8> {
     body.extend([1, 12, 0, 0]);
     body.extend(IOAPIC.to_le_bytes());
     body.extend([0; 4]);
-    for irq in layout::PCI_IRQS.into_iter().filter(|_| is_pc).chain([layout::SCI_IRQ]) {
+    let pci_irqs: &[_] = if is_pc { &layout::PCI_IRQS } else { &[] };
+    for irq in pci_irqs.iter().copied().chain([layout::SCI_IRQ]) {
         body.extend([2, 10, 0, irq as u8]);
         body.extend(irq.to_le_bytes());
         body.extend(LEVEL_ACTIVE_HIGH.to_le_bytes());

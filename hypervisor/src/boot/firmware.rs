@@ -95,11 +95,11 @@ pub fn items(memory: &GuestMemory, machine: &Described) -> Items {
         .optional("bootorder", machine.boot_order.clone())
         .optional(
             "etc/sercon-port",
-            has_serial_console.then(|| SERIAL_CONSOLE.to_le_bytes().into()),
+            if has_serial_console { Some(SERIAL_CONSOLE.to_le_bytes().into()) } else { None },
         )
         // Turn off OVMF's window for 64-bit BARs, which may lie beyond the CPU's address width. No device has such a
         // BAR.
-        .optional("opt/ovmf/X-PciMmio64Mb", is_uefi.then(|| b"0".into()))
+        .optional("opt/ovmf/X-PciMmio64Mb", if is_uefi { Some(b"0".into()) } else { None })
         .file("etc/boot-fail-wait", NO_BOOT_RETRY.to_le_bytes().to_vec())
         .file("etc/smbios/smbios-anchor", smbios.entry)
         .file("etc/smbios/smbios-tables", smbios.structures)

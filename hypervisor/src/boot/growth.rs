@@ -30,8 +30,10 @@ pub(super) fn code(platform: &Platform) -> Code {
         return Code(Vec::new());
     }
     // The DSDT of `pc-1` has the processors that are present at boot already.
-    let fixed = (0..vcpus).filter(|_| !platform.hardware.is_pc());
-    let mut objects = Vec::from_iter(fixed.map(|id| processor(id, &Code(Vec::new()))));
+    let mut objects = Vec::new();
+    if !platform.hardware.is_pc() {
+        objects.extend((0..vcpus).map(|id| processor(id, &Code(Vec::new()))));
+    }
     let (mut cpus, mut modules) = (Vec::new(), Vec::new());
     for id in vcpus..vcpus + room.vcpus {
         let entry = Code::of(&name("_MAT", &BufferData::new(local_apic(id, true).into())));

@@ -65,7 +65,8 @@ fn paths(hardware: &Hardware, candidates: &Candidates, device: BootDevice) -> Ve
         |(_, slot): &(NicModel, usize)| format!("{ROOT}/ethernet@{:x}", layout::SLOT_NICS + slot);
     match device {
         BootDevice::Disk => candidates.disks.iter().map(disk).collect(),
-        BootDevice::Cdrom => Vec::from_iter(hardware.is_pc().then(|| sata(0))),
+        BootDevice::Cdrom if hardware.is_pc() => vec![sata(0)],
+        BootDevice::Cdrom => Vec::new(),
         BootDevice::Network => candidates.nics.iter().map(nic).collect(),
     }
 }

@@ -30,8 +30,8 @@ pub struct Smbios {
 
 /// Writes the tables where a directly booted guest scans for them.
 pub(super) fn write(memory: &GuestMemory, platform: &Platform) -> Result<(), BootError> {
-    let Smbios { mut entry, structures } =
-        build(platform, platform.hardware.is_pc().then(pc::bios));
+    let bios = if platform.hardware.is_pc() { Some(pc::bios()) } else { None };
+    let Smbios { mut entry, structures } = build(platform, bios);
     let at = layout::SMBIOS_START + 32;
     entry[24..28].copy_from_slice(&(at as u32).to_le_bytes());
     seal(&mut entry);

@@ -72,8 +72,8 @@ impl Driver {
                 .map(|directory| ThinPlace { directory, task: *generation })
                 .ok_or_else(no_claim)
         };
-        let mut copies = Copies::create(&machine, directory, is_thin.then(place).transpose()?)
-            .map_err(host("checkpoint"))?;
+        let thin = if *is_thin { Some(place()?) } else { None };
+        let mut copies = Copies::create(&machine, directory, thin).map_err(host("checkpoint"))?;
         let warm = self.take_warm(directory, identity)?;
         let (mut saved, keep_us) = match warm {
             Some(warm) => {

@@ -259,6 +259,8 @@ Ok(()) => copier.run(|| source.drain()),
 Err(error) => mirror.fail(format!("its thin checkpoints cannot be made full: {error}; delete them, or check the default storage")),
 }
     }
-    let is_promised = mirror.stage() == Stage::Promised;
-    is_promised.then(|| (Backend::replacement(target, spec.options.cache), lock))
+    if mirror.stage() != Stage::Promised {
+        return None;
+    }
+    Some((Backend::replacement(target, spec.options.cache), lock))
 }

@@ -40,7 +40,7 @@ impl Driver {
         let incoming = self.incoming.as_ref().ok_or_else(not_received)?;
         let received = incoming.finish(|| self.cancel.load(Ordering::SeqCst));
         let received = received.and_then(|it| {
-            (it.token == Token::Sealed(state.hash)).then_some(it).ok_or_else(not_received)
+            if it.token == Token::Sealed(state.hash) { Ok(it) } else { Err(not_received()) }
         });
         self.is_spoiled = received.is_err();
         Ok(received?)

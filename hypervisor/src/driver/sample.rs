@@ -107,7 +107,7 @@ fn measure(machine: &Machine, over: &StopSignal) -> Result<DirtyRate, VmmError> 
     let is_all_seen = seen.count() <= seen_early + seen_early / 50;
     Ok(DirtyRate {
         bytes_per_s: ((pages * PAGE_SIZE) as f64 / begun.elapsed().as_secs_f64()) as u64,
-        working_set_bytes: is_all_seen.then(|| seen.count() * PAGE_SIZE),
+        working_set_bytes: if is_all_seen { Some(seen.count() * PAGE_SIZE) } else { None },
         in_use_bytes: machine.ram.resident_bytes().ok(),
     })
 }

@@ -133,10 +133,11 @@ impl LeaseGuard {
     /// arbiter, because there the expiry of the lease always pauses the guest first.
     fn promise_end_ns(&self) -> Option<u64> {
         let pause_ms = self.pause_ms.load(Ordering::SeqCst);
-        (pause_ms != 0 && self.arbiter != Arbiter::Lease).then(|| {
-            let written_ns = self.written_ns.load(Ordering::SeqCst);
-            promise::run_until_ns(pause_ms, self.own_deadline_ns(), written_ns)
-        })
+        if pause_ms == 0 || self.arbiter == Arbiter::Lease {
+            return None;
+        }
+        let written_ns = self.written_ns.load(Ordering::SeqCst);
+        Some(promise::run_until_ns(pause_ms, self.own_deadline_ns(), written_ns))
     }
 
     fn is_promise_due(&self) -> bool {

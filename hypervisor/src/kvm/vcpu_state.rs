@@ -127,7 +127,7 @@ impl Vcpu {
     pub fn save(&self, caps: &Capabilities, msrs: &[u32]) -> Result<VcpuStateV1, KvmError> {
         let fd = &self.fd;
         let shown = msrs.iter().copied().filter(|&index| msr::is_shown(index, &self.cpuid));
-        let host_khz = caps.get_tsc_khz.then(|| fd.get_tsc_khz().ok()).flatten();
+        let host_khz = if caps.get_tsc_khz { fd.get_tsc_khz().ok() } else { None };
         Ok(VcpuStateV1 {
             id: self.id,
             cpuid: self.cpuid.clone(),
@@ -208,7 +208,8 @@ impl Vcpu {
     fn write_sregs(&self, state: &VcpuStateV1, caps: &Capabilities) -> Result<(), KvmError> {
         let refused = self.refused(|| name_sregs(&state.sregs));
         let sregs = sregs_to_restore(state);
-        let Some(pdptrs) = state.pdptrs.filter(|_| caps.sregs2) else {
+        let pdptrs = if caps.sregs2 { state.pdptrs } else { None };
+        let Some(pdptrs) = pdptrs else {
             return self.fd.set_sregs(&sregs).map_err(|error| refused(error.into()));
         };
         // Unlike SREGS, SREGS2 has no field for a pending interrupt. KVM_SET_VCPU_EVENTS restores that interrupt.

@@ -70,7 +70,8 @@ impl Machine {
         let disks = Vec::from_iter(units.iter().map(|unit| unit.device.disk()));
         let nics = self.plugs.devices().nics;
         let candidates = boot::order::Candidates::of(&disks, &nics, hardware.firmware)?;
-        let boot_order = needs_order.then(|| boot::order::encode(&hardware, &candidates));
+        let boot_order =
+            if needs_order { Some(boot::order::encode(&hardware, &candidates)) } else { None };
         let roms = boot::roms::needed(&hardware, &candidates.nics)?.into_iter();
         let oem_strings = self.spec.options.oem_strings.clone();
         let described =

@@ -156,7 +156,10 @@ impl Layout {
     /// The chunk that holds this offset of a region; `None` outside of the memory.
     pub fn chunk_at(&self, region: usize, offset: u64) -> Option<u64> {
         let place = self.places.get(region)?;
-        (offset < place.region.length).then(|| place.first_chunk + offset / CHUNK_SIZE)
+        if offset >= place.region.length {
+            return None;
+        }
+        Some(place.first_chunk + offset / CHUNK_SIZE)
     }
 }
 

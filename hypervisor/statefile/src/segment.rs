@@ -144,8 +144,10 @@ impl SegmentRef {
         }
         let data = offset + self.head_length(is_encrypted) as u64;
         let mut pages = decode_pages(&mut d, &found, data).ok_or(damaged("invalid page list"))?;
-        for page in pages.iter_mut().filter(|_| is_encrypted) {
-            page.tag_rest = d.u64().ok_or(damaged("too short"))?;
+        if is_encrypted {
+            for page in &mut pages {
+                page.tag_rest = d.u64().ok_or(damaged("too short"))?;
+            }
         }
         let ascending = pages.windows(2).all(|pair| pair[0].page < pair[1].page);
         let inside = pages.last().is_none_or(|last| last.page < page_count);
@@ -174,7 +176,7 @@ fn decode_pages(d: &mut Decoder<'_>, fixed: &Fixed, data: u64) -> Option<Vec<Pag
     let mut pages = Vec::with_capacity(fixed.pages as usize);
     for _ in 0..fixed.pages {
         let (number, checksum) = (d.u64()?, d.u64()?);
-        let offset = (number & ZERO == 0).then(|| data + next * PAGE_SIZE);
+        let offset = if number & ZERO == 0 { Some(data + next * PAGE_SIZE) } else { None };
         next += u64::from(offset.is_some());
         let (page, round) = (number & !ZERO, fixed.round);
         pages.push(PageVersion { page, round, offset, checksum, tag_rest: 0 });
@@ -302,10 +304,10 @@ impl SegmentBuffer {
         let bytes = self.bytes.as_mut_slice()[HEAD_MAX..].chunks_mut(PAGE);
         let mut places = (data..).step_by(PAGE).zip(bytes);
         let seal = |(number, checksum): &mut (u64, u64)| {
-            let Some((place, bytes)) = (*number & ZERO == 0).then(|| places.next()).flatten()
-            else {
+            if *number & ZERO != 0 {
                 return 0;
-            };
+            }
+            let Some((place, bytes)) = places.next() else { return 0 };
             let [first, rest] = cipher.seal(place, bytes);
             *checksum = first;
             rest

@@ -194,7 +194,9 @@ impl Incarnation {
     /// Records that the process has exited. The sealed state is kept, unless the guest may have run since the seal.
     pub fn end(&mut self, reason: &str) {
         let may_continue = self.claiming.is_some() || self.phase == Phase::Releasing;
-        self.sealed = self.sealed.take().filter(|_| !may_continue);
+        if may_continue {
+            self.sealed = None;
+        }
         self.phase = Phase::Ended;
         self.locked = false;
         self.uncertain = false;

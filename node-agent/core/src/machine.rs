@@ -409,8 +409,11 @@ impl Machine {
     /// Called when the VMM refuses a start. If the guest already runs under the command's epoch, returns a success
     /// reply. That happens when an earlier start, whose reply was lost, reached the VMM first.
     pub fn started_before(&self, stamped: &Stamped) -> Option<Answer> {
-        let runs = |it: &&Incarnation| it.phase == Phase::Active && it.epoch == stamped.epoch;
-        let current = self.current.as_ref().filter(runs).filter(|_| starts(&stamped.order))?;
+        let current = self.current.as_ref()?;
+        let runs = current.phase == Phase::Active && current.epoch == stamped.epoch;
+        if !runs || !starts(&stamped.order) {
+            return None;
+        }
         match self.action_on(stamped, current) {
             Ok(Action::Answer(answer)) => Some(answer),
             _ => None,

@@ -31,9 +31,11 @@ impl Unopened {
         } else {
             sysfs.join(format!("dev/char/{major}:{minor}"))
         };
-        match ipmi_nowayout(sysfs).filter(|_| is_misc && !directory.exists()) {
-            Some(nowayout) => Self { identity: Some(IPMI.into()), nowayout: Some(nowayout) },
-            None => Self {
+        match ipmi_nowayout(sysfs) {
+            Some(nowayout) if is_misc && !directory.exists() => {
+                Self { identity: Some(IPMI.into()), nowayout: Some(nowayout) }
+            }
+            _ => Self {
                 identity: attribute(&directory, "identity"),
                 nowayout: attribute(&directory, "nowayout").map(|text| text != "0"),
             },

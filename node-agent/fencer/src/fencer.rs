@@ -336,7 +336,9 @@ impl Fencer {
     fn pet(&mut self, deadline_ns: u64) {
         let Some(watchdog) = &self.watchdog else { return };
         let failed = watchdog.pet().err();
-        if let Some(error) = failed.filter(|_| !self.seen.pet_failed) {
+        if let Some(error) = failed
+            && !self.seen.pet_failed
+        {
             log(
                 Level::Error,
                 format_args!("cannot pet the watchdog ({error}): the host will be reset"),

@@ -133,8 +133,8 @@ fn status(config: &FencerConfig, args: &Report) -> anyhow::Result<()> {
 
 /// Prints JSON, or one line per key.
 fn print(as_json: bool, report: &Value) {
-    match report.as_object().filter(|_| !as_json) {
-        None => println!("{report}"),
-        Some(keys) => keys.iter().for_each(|(key, value)| println!("{key:<14}{value}")),
+    match report.as_object() {
+        Some(keys) if !as_json => keys.iter().for_each(|(key, value)| println!("{key:<14}{value}")),
+        _ => println!("{report}"),
     }
 }

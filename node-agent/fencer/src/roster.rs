@@ -116,7 +116,7 @@ impl Reader<'_> {
         for _ in 0..PAGE_TRIES {
             let whole =
                 matches!(self.read("lease", page), Ok(Some(bytes)) if bytes.len() == PAGE_BYTES);
-            if let Some((lease, held)) = parse_lease(page).filter(|_| whole) {
+            if whole && let Some((lease, held)) = parse_lease(page) {
                 return Vmm { deadline_ns: Some(lease.deadline_ns), held };
             }
         }

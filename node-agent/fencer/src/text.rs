@@ -31,7 +31,10 @@ impl<const N: usize> Text<N> {
 
     /// The whole text as a path; `None` if it did not fit.
     pub fn as_c_str(&self) -> Option<&CStr> {
-        self.is_whole().then(|| CStr::from_bytes_until_nul(&self.bytes).ok()).flatten()
+        if !self.is_whole() {
+            return None;
+        }
+        CStr::from_bytes_until_nul(&self.bytes).ok()
     }
 }
 

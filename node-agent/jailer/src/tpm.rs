@@ -69,7 +69,7 @@ impl TpmService {
         let mut command = Command::new("/proc/self/exe");
         command.arg(SUBCOMMAND).env_clear().env(VARIABLE, "1").process_group(0);
         let _copies_until_the_exit =
-            self.limits_log.then(|| Copier::start(&mut command)).transpose()?;
+            if self.limits_log { Some(Copier::start(&mut command)?) } else { None };
         pass_socket(command.stdin(Stdio::null()).stdout(Stdio::null()), theirs);
 
         let (sender, spawned) = mpsc::sync_channel(1);

@@ -145,9 +145,10 @@ impl Route {
     /// Tries to have a connection for the next point. A closed firewall delays only the first point, and briefly.
     pub async fn connect(&mut self) {
         self.connection.take_if(|it| it.used_at.elapsed() > IDLE_MAX);
-        let Some(target) = self.target.as_ref().filter(|_| self.connection.is_none()) else {
+        if self.connection.is_some() {
             return;
-        };
+        }
+        let Some(target) = &self.target else { return };
         if self.attempt.is_empty() && self.failed_at.is_none_or(|at| at.elapsed() > RETRY_INTERVAL)
         {
             self.attempt.spawn(Connection::open(Arc::clone(target)));

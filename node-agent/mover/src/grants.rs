@@ -63,8 +63,11 @@ pub fn of_job(job: &v1::MoverJob) -> Grants {
             }
         }
         Kind::Feed(feed) => {
-            let images = feed.files.values().filter(|_| job.location.is_none());
-            images.for_each(|path| to.file(path, Read));
+            if job.location.is_none() {
+                for path in feed.files.values() {
+                    to.file(path, Read);
+                }
+            }
             to.add(repository, Reach::Tree, Read);
             to.vmm(&job.vmm_socket, &[]);
         }

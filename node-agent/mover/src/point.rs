@@ -54,16 +54,22 @@ impl<'a> Point<'a> {
     /// sent in the same batch, so that the guest resumes without waiting for the leader.
     pub fn cut(&mut self, cut: v1::CutPoint) -> Result<()> {
         self.is_held = cut.hold;
-        let resume = (!cut.hold).then(|| Request::Resume(<_>::default()));
-        match self.ask([Request::Cut(cut)].into_iter().chain(resume).collect())? {
+        let mut requests = vec![Request::Cut(cut)];
+        if !self.is_held {
+            requests.push(Request::Resume(<_>::default()));
+        }
+        match self.ask(requests)? {
             Reply::Cut(_) => Ok(()),
             _ => Err(out_of_turn()),
         }
     }
 
     pub fn resume(&mut self) -> Result<v1::PointReady> {
-        let resume = self.is_held.then(|| Request::Resume(<_>::default()));
-        let Reply::Ready(ready) = self.ask(resume.into_iter().collect())? else {
+        let mut requests = Vec::new();
+        if self.is_held {
+            requests.push(Request::Resume(<_>::default()));
+        }
+        let Reply::Ready(ready) = self.ask(requests)? else {
             return Err(out_of_turn());
         };
         self.nbd_socket.clone_from(&ready.nbd_socket);

@@ -105,17 +105,29 @@ impl Settings {
 
     /// The command line, from the subcommand on.
     pub fn arguments(&self) -> Vec<OsString> {
-        let arguments = [
-            Some(crate::process::SUBCOMMAND.to_owned()),
-            self.background.then(|| "--background".to_owned()),
-            self.downloads.then(|| "--downloads".to_owned()),
-            self.converts.then(|| "--converts".to_owned()),
-            self.browses.then(|| "--browses".to_owned()),
-            self.port.map(|port| format!("--port={port}")),
-            self.time_zone.as_ref().map(|name| format!("--time-zone={name}")),
-            self.pid_namespace.as_ref().map(|name| format!("--pid-namespace={name}")),
-        ];
-        arguments.into_iter().flatten().map(OsString::from).collect()
+        let mut arguments = vec![OsString::from(crate::process::SUBCOMMAND)];
+        if self.background {
+            arguments.push("--background".into());
+        }
+        if self.downloads {
+            arguments.push("--downloads".into());
+        }
+        if self.converts {
+            arguments.push("--converts".into());
+        }
+        if self.browses {
+            arguments.push("--browses".into());
+        }
+        if let Some(port) = self.port {
+            arguments.push(format!("--port={port}").into());
+        }
+        if let Some(name) = &self.time_zone {
+            arguments.push(format!("--time-zone={name}").into());
+        }
+        if let Some(name) = &self.pid_namespace {
+            arguments.push(format!("--pid-namespace={name}").into());
+        }
+        arguments
     }
 
     /// The limits of the job's cgroup. A repository's index grows with its data, so a job on a repository may use half

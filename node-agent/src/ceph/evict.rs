@@ -128,8 +128,10 @@ impl Ceph {
     /// On managed Ceph, evicts a host that has left the storage network. Its files cannot be watched, because Ceph stalls
     /// without its daemons.
     async fn evict_if_gone(&self, request: &v1::EvictRequest) -> Result<Option<Vec<u64>>, Status> {
-        let managed = self.managed.as_ref().filter(|_| self.managed_conf().is_some());
-        let Some((managed, watch)) = managed.zip(request.watch.as_ref()) else { return Ok(None) };
+        let (Some(managed), Some(watch)) = (&self.managed, &request.watch) else { return Ok(None) };
+        if self.managed_conf().is_none() {
+            return Ok(None);
+        }
         let evicted = managed.evict_if_gone(watch, &request.clients).await;
         evicted.map_err(|error| Status::unavailable(error.to_string()))
     }

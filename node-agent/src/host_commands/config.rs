@@ -66,8 +66,11 @@ fn is_argv(argv: &[String]) -> bool {
 /// that it shares.
 pub(super) fn reboot_command(config: &AgentConfig, is_unit: bool) -> Option<CommandConfig> {
     let is_host = is_unit && config.boot_id_path == AgentConfig::default().boot_id_path;
-    let default = || is_host.then(|| vec!["systemctl".into(), "reboot".into()]);
-    let argv = config.reboot_command.clone().or_else(default)?;
+    let argv = match &config.reboot_command {
+        Some(argv) => argv.clone(),
+        None if is_host => vec!["systemctl".into(), "reboot".into()],
+        None => return None,
+    };
     Some(CommandConfig { argv, timeout_s: TIMEOUT_S })
 }
 

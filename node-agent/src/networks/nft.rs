@@ -62,7 +62,10 @@ pub fn chain(name: &str, rules: impl IntoIterator<Item = impl Display>) -> Strin
 /// A set literal without duplicates; `None` for no elements, which nft would refuse.
 pub fn set(elements: impl IntoIterator<Item = impl Display>) -> Option<String> {
     let elements: BTreeSet<String> = elements.into_iter().map(|it| it.to_string()).collect();
-    (!elements.is_empty()).then(|| format!("{{ {} }}", Vec::from_iter(elements).join(", ")))
+    if elements.is_empty() {
+        return None;
+    }
+    Some(format!("{{ {} }}", Vec::from_iter(elements).join(", ")))
 }
 
 /// The nft header keyword (`ip` or `ip6`) for this address's family.

@@ -68,7 +68,9 @@ fn forward(overlays: &[Overlay], owns_forwarding: bool) -> String {
         drop_spoofed(overlays),
         dispatch(overlays, "oifname", "to"),
     ];
-    rules.extend(owns_forwarding.then(|| "meta nfproto ipv4 drop".to_owned()));
+    if owns_forwarding {
+        rules.push("meta nfproto ipv4 drop".to_owned());
+    }
     chain("forward", rules)
 }
 
@@ -170,7 +172,9 @@ fn source_nat(overlays: &[Overlay]) -> String {
         rules.push(format!("{leaving} masquerade"));
         // Rewrite the source of forwarded connections to this node's address. Otherwise the VM would send its replies
         // to the gateway, which knows nothing of the connection.
-        if let Some(own) = overlay.node_address.filter(|_| !overlay.is_gateway) {
+        if !overlay.is_gateway
+            && let Some(own) = overlay.node_address
+        {
             rules.push(format!("oifname \"{bridge}\" ct status dnat snat ip to {own}"));
         }
     }

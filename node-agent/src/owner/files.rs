@@ -31,7 +31,7 @@ pub(super) async fn remove_state(
     let (vm, root, purge, kept) = (host.vm, storage.clone(), *purge, kept.clone());
     let (node, boot_id) = (host.node.id, host.node.boot_id);
     let ours = ClaimRecord { vm_id: vm, epoch: up_to, node, boot_id, nonce: task };
-    let claim = purge.then(|| (claim_path(storage, vm), ours));
+    let claim = if purge { Some((claim_path(storage, vm), ours)) } else { None };
     let remove = move || {
         let states = storage::remove_states(&root, vm, up_to, &in_use)?;
         if let Some(kept) = kept {

@@ -52,8 +52,11 @@ impl VmHost {
 
     /// Raises the VMM's memory limit, before its guest gets more memory.
     fn make_room(&self, spec: &v1::VmSpec) -> Result<(), Failure> {
-        let body = self.body.as_ref().filter(|_| spec.added_memory_mib > 0);
-        let group = body.and_then(|it| self.node.jail.group(it.home(), self.node.boot_id));
+        if spec.added_memory_mib == 0 {
+            return Ok(());
+        }
+        let Some(body) = &self.body else { return Ok(()) };
+        let group = self.node.jail.group(body.home(), self.node.boot_id);
         let raised =
             group.map_or(Ok(()), |it| it.raise_memory(crate::jail::memory_limit(spec.memory_mib)));
         raised.map_err(|error| Failure::internal(format!("raise the VMM's memory limit: {error}")))
@@ -190,7 +193,7 @@ impl Host for VmHost {
             || process.is_blocked()
             || process.jailer().is_some_and(Process::is_blocked)
             || !body.home().socket().exists();
-        process.cpu_ticks().filter(|_| !is_excused)
+        if is_excused { None } else { process.cpu_ticks() }
     }
 
     fn kill(&self, reason: &str) {

@@ -42,7 +42,10 @@ fn vmm(home: &Home, record: &IncarnationRecord, seen: &Observation) -> v1::Surve
         state: seen.state.as_str().to_owned(),
         reason: seen.reason.clone(),
         may_have_run: record.may_have_run,
-        sealed: record.sealed.as_ref().filter(|_| record.claiming.is_none()).map(Into::into),
+        sealed: match &record.sealed {
+            Some(sealed) if record.claiming.is_none() => Some(sealed.into()),
+            _ => None,
+        },
         is_leased: record.arbiter == Arbiter::Lease,
         spec,
         moving,

@@ -33,7 +33,8 @@ impl AgentService {
         let (directory, generation) = directory(order.as_ref(), storage.as_ref())?;
         let details = Details::PreCopy { storage: storage.into(), checkpoint: true, peer: None };
         let vmm = self.connection(order, AgentCommand::Checkpoint, details).await?;
-        require(&vmm, thin.then(|| THIN_CHECKPOINTS.to_owned()).as_slice()).await?;
+        let needed = if thin { vec![THIN_CHECKPOINTS.to_owned()] } else { Vec::new() };
+        require(&vmm, &needed).await?;
         let mark = storage::completion_mark(Path::new(&directory));
         let asked = v1::TakeCheckpointRequest { directory, generation, rate_bytes_per_s, thin };
         let mut client = vmm.client();

@@ -207,7 +207,7 @@ impl<H: Host> Owner<H> {
             current.phase == Phase::Active
                 && report.memory_loaded_bytes == report.memory_total_bytes
         });
-        let loaded = self.host.loaded_file().filter(|_| !loaded_all);
+        let loaded = if loaded_all { None } else { self.host.loaded_file() };
         sealed.into_iter().chain(loaded.map(PathBuf::from)).collect()
     }
 }

@@ -177,7 +177,7 @@ impl<H: Host> Owner<H> {
 
     fn observation(&self) -> Option<Observation> {
         let current = self.machine.current()?;
-        let report = self.report.as_ref().filter(|_| current.is_live());
+        let report = if current.is_live() { self.report.as_ref() } else { None };
         let mut observation = observe(current, report);
         if self.silence >= SILENCE_MAX && current.phase == Phase::Active {
             observation.state = VmState::Unknown;

@@ -224,9 +224,10 @@ pub fn check_name(name: &str) -> Result<(), InvalidName> {
 
 /// Refuses an unspecified or multicast address, at which other hosts could not reach this one.
 pub(crate) fn address_problem(address: IpAddr) -> Option<String> {
-    (address.is_unspecified() || address.is_multicast()).then(|| {
-        format!("other hosts cannot reach the address {address}; give this host's own IP address")
-    })
+    if !address.is_unspecified() && !address.is_multicast() {
+        return None;
+    }
+    Some(format!("other hosts cannot reach the address {address}; give this host's own IP address"))
 }
 
 /// Checks this host's name, address and ports, before anything is created.

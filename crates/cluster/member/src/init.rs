@@ -141,7 +141,7 @@ fn save_identity(dir: &Path, ca: &Ca, role: Role, id: u64, name: &str) -> Result
     let certificate = ca
         .issue(&identity, &request, Validity::days(SystemTime::now(), CERTIFICATE_DAYS))
         .map_err(MemberError::pki("issue a certificate"))?;
-    let ca_key = (role == Role::Controller).then(|| ca.key_pem());
+    let ca_key = if role == Role::Controller { Some(ca.key_pem()) } else { None };
     let ca_key = ca_key.as_ref().map(|text| text.as_str());
     IdentityFiles::from_pem(ca.certificate_pem(), certificate.pem(), &key.key_pem(), ca_key)
         .and_then(|files| files.save(dir))

@@ -23,7 +23,10 @@ pub(crate) fn without_transport_terms(status: &Status) -> String {
         status.code(),
         Code::NotFound | Code::AlreadyExists | Code::InvalidArgument | Code::PermissionDenied
     );
-    let start = TERMS.iter().filter_map(|it| message.find(it)).min().filter(|_| !is_echo);
+    if is_echo {
+        return message.into();
+    }
+    let start = TERMS.iter().filter_map(|it| message.find(it)).min();
     start.map_or_else(|| message.into(), |start| format!("{}{LOST}", &message[..start]))
 }
 

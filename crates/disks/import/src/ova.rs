@@ -125,8 +125,9 @@ impl Appliance {
                 warnings.push(left_out(&file.href, "a VM has one CD drive"));
             } else {
                 cd = Some(members.unpacked(job, &file, None)?).filter(|it| is_cd(&it.file));
-                warnings
-                    .extend(cd.is_none().then(|| left_out(&file.href, "it is not an ISO image")));
+                if cd.is_none() {
+                    warnings.push(left_out(&file.href, "it is not an ISO image"));
+                }
             }
         }
         Ok(Self { machine, configurations, warnings, disks, cd, members })
@@ -146,7 +147,8 @@ impl Appliance {
         };
         let image = self.members.unpacked(job, file, *format)?;
         let is_recognised = signature(&image.file)?.is_some();
-        let raw = image.to_raw(job, format.filter(|_| !is_recognised), &self.members.files)?;
+        let format = if is_recognised { None } else { *format };
+        let raw = image.to_raw(job, format, &self.members.files)?;
         let bytes = raw.bytes().max(*bytes);
         Ok((raw, bytes))
     }

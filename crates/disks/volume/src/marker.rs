@@ -89,5 +89,8 @@ fn read_file(storage: &Path) -> Result<Option<(ClusterId, String)>> {
 fn parse(bytes: &[u8]) -> Option<(ClusterId, String)> {
     let (cluster, marker) = str::from_utf8(bytes).ok()?.trim_end().split_once(' ')?;
     let is_marker = marker.bytes().all(|byte| byte.is_ascii_alphanumeric());
-    is_marker.then_some((cluster.parse().ok()?, marker.to_owned()))
+    if !is_marker {
+        return None;
+    }
+    Some((cluster.parse().ok()?, marker.to_owned()))
 }

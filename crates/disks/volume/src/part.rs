@@ -94,7 +94,7 @@ pub(crate) fn read_sidecar(destination: &Path) -> (u64, String) {
         let is_valid = text == sidecar_text(offset, version) && offset <= part.bytes;
         // An encrypted file can be cut only between sectors.
         let torn = if is_encrypted(destination) { offset % SECTOR_BYTES } else { 0 };
-        is_valid.then(|| (offset - torn, version.to_owned()))
+        if is_valid { Some((offset - torn, version.to_owned())) } else { None }
     };
     read().unwrap_or_default()
 }

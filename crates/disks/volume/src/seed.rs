@@ -116,7 +116,8 @@ fn checksum(image: &[u8]) -> [u8; 4] {
 fn read_seed(path: &Path) -> Result<SeedFiles> {
     let source = Source::open(path)?;
     let sizes = image_bytes(0) as u64..=image_bytes(CONTENT_BYTES_MAX) as u64;
-    let image = sizes.contains(&source.bytes).then(|| source.read(0..source.bytes)).transpose()?;
+    let image =
+        if sizes.contains(&source.bytes) { Some(source.read(0..source.bytes)?) } else { None };
     match image.filter(|image| image[SERIAL] == checksum(image)) {
         Some(image) => parse(image).context("read the seed", path),
         None => Err(VolumeError::Refused(format!(

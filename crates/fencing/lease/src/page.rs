@@ -63,7 +63,10 @@ impl MappedPage {
     /// Writes an epoch and lease deadline to the slot that is not current. Returns false if the mapping is read-only or
     /// the page is corrupt.
     pub fn write(&self, view: LeaseView) -> bool {
-        let Some((newest, slot)) = self.newest().filter(|_| self.writable) else { return false };
+        if !self.writable {
+            return false;
+        }
+        let Some((newest, slot)) = self.newest() else { return false };
         let serial = slot.serial + 1;
         let at = SLOTS[1 - newest];
         let words = self.words();

@@ -82,7 +82,10 @@ fn from_line(line: &str) -> Option<String> {
     // Refuse a line with two keys, because the second key would be read as a comment. `cat` produces such a line if the
     // first file does not end in a line feed.
     let is_alone = line.split(' ').filter(|word| key_type(word).is_some()).count() == 1;
-    (key_type(blob)? == kind && is_alone).then(|| words.join(" "))
+    if key_type(blob)? != kind || !is_alone {
+        return None;
+    }
+    Some(words.join(" "))
 }
 
 fn are_options(word: &str) -> bool {

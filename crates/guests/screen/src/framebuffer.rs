@@ -74,8 +74,10 @@ impl Framebuffer {
 
     /// The colour at a position, as 0xRRGGBB.
     pub fn color(&self, x: u32, y: u32) -> Option<u32> {
-        let bytes =
-            (x < self.width && y < self.height).then(|| &self.pixels[self.span(x, y, 1)])?;
+        if x >= self.width || y >= self.height {
+            return None;
+        }
+        let bytes = &self.pixels[self.span(x, y, 1)];
         Some(u32::from_le_bytes([bytes[0], bytes[1], bytes[2], 0]))
     }
 

@@ -38,7 +38,7 @@ impl ProxySettings {
         let host = destination.host()?.trim_matches(['[', ']']).to_ascii_lowercase();
         let is_direct = destination.scheme_str() != Some("https")
             || self.except.iter().any(|exception| covers(exception.trim(), &host));
-        self.url.as_ref().filter(|_| !is_direct)
+        if is_direct { None } else { self.url.as_ref() }
     }
 }
 
@@ -106,10 +106,15 @@ impl TryFrom<String> for ProxyUrl {
         let (credentials, server) = rest.rsplit_once('@').unwrap_or(("", rest));
         let address: Uri = format!("http://{server}").parse().map_err(|_| InvalidProxy)?;
         let is_bare = address.path() == "/" && address.query().is_none();
-        let port = address.port_u16().filter(|_| is_bare).ok_or(InvalidProxy)?;
-        let encoded = BASE64_STANDARD.encode(Vec::from_iter(percent_decode_str(credentials)));
-        let authorization = HeaderValue::try_from(format!("Basic {encoded}")).ok();
-        let authorization = authorization.filter(|_| !credentials.is_empty());
+        if !is_bare {
+            return Err(InvalidProxy);
+        }
+        let port = address.port_u16().ok_or(InvalidProxy)?;
+        let mut authorization = None;
+        if !credentials.is_empty() {
+            let encoded = BASE64_STANDARD.encode(Vec::from_iter(percent_decode_str(credentials)));
+            authorization = HeaderValue::try_from(format!("Basic {encoded}")).ok();
+        }
         Ok(Self { text, address, port, authorization })
     }
 }

@@ -88,7 +88,10 @@ pub fn reattach() -> Vec<(String, Result<(), TapError>)> {
         let attachment = Attachment::from_alias(&alias)?;
         let state = attribute(&tap, "operstate")?;
         let is_detached = state == "dormant" || (state != "down" && !is_port(&tap));
-        let outcome = is_detached.then(|| attachment.reattach(&tap))?;
+        if !is_detached {
+            return None;
+        }
+        let outcome = attachment.reattach(&tap);
         Some((tap, outcome))
     };
     names.filter_map(repair).collect()

@@ -95,7 +95,7 @@ fn ask(message: &[u8]) -> io::Result<()> {
     send(&socket, message, SendFlags::empty())?;
     let mut answer = [0; 4096];
     let (count, _) = recv(&socket, &mut answer, RecvFlags::empty())?;
-    let word = |at: usize| answer.get(at..at + 4).filter(|_| at + 4 <= count);
+    let word = |at: usize| if at + 4 <= count { answer.get(at..at + 4) } else { None };
     let kind = word(4).map(|word| u16::from_ne_bytes([word[0], word[1]]));
     match (kind, word(NLMSG_HDRLEN)) {
         (Some(NLMSG_ERROR), Some(code)) => {

@@ -157,8 +157,10 @@ impl<'a> Collector<'a> {
         let Some(locks) = self.repository.store.locks() else { return Ok(packs.clone()) };
         let free = Mutex::new(Packs::new());
         for_each(REQUESTS, packs, |pack| {
-            let until = locks.locked_until(&PACKS.object(*pack));
-            until.map(|it| free.lock().extend(it.is_none().then_some(pack)))
+            if locks.locked_until(&PACKS.object(*pack))?.is_none() {
+                free.lock().insert(*pack);
+            }
+            Ok(())
         })?;
         Ok(free.into_inner())
     }

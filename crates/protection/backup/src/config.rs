@@ -140,7 +140,10 @@ impl Repository {
         let mut kept_until = None;
         for name in CONFIGS {
             let (older, own) = self.own_version(locks, name)?;
-            for version in older.iter().filter(|_| own.is_some()) {
+            if own.is_none() {
+                continue;
+            }
+            for version in &older {
                 match locks.end(version)? {
                     None => locks.remove(version)?,
                     end => kept_until = kept_until.max(end),
@@ -193,7 +196,10 @@ impl Repository {
     pub(crate) fn repair_configs(&self) -> Result<Vec<String>> {
         let (store, mut notes) = (&*self.store, Vec::new());
         // In a locked repository, each backup restores a missing record.
-        for name in CONFIGS.into_iter().filter(|_| store.locks().is_none()) {
+        if store.locks().is_some() {
+            return Ok(notes);
+        }
+        for name in CONFIGS {
             let found = Found::of(store.get(name, None))?.and_then(|it| Config::parse(&it).ok()?);
             if !matches!(found, Found::Intact(it) if it.id == self.config.id) {
                 let copy = find(store, Some(self.id()), |_| Some(()));

@@ -110,8 +110,11 @@ fn copy_files(point: &Point, targets: &Targets, report: Report) -> Result<(Vec<D
             report(Progress { bytes: done_bytes + now.bytes.min(file.bytes), total_bytes })
         };
         // The disk may have grown since the point, and a copy that was ever large would keep its stripes on Ceph.
-        let bytes_max = (!is_original(file))
-            .then(|| file.bytes + bellwether_types::encryption::header_bytes(from.path()));
+        let bytes_max = if is_original(file) {
+            None
+        } else {
+            Some(file.bytes + bellwether_types::encryption::header_bytes(from.path()))
+        };
         let draft = Draft::copy_of(&to, from.path(), bytes_max, &reached)?;
         let copy = Disk::new(draft.file().try_clone().context("open", to.path())?, to.path())?;
         if is_original(file) {
@@ -131,10 +134,11 @@ fn copy_files(point: &Point, targets: &Targets, report: Report) -> Result<(Vec<D
 fn require_original(file: &v1::ReplicaFile, copy: &Disk) -> Result<()> {
     let is_same = copy.bytes()? == file.bytes
         && (file.content_hash.is_empty() || content_hash(copy, file.bytes)? == file.content_hash);
-    is_same.then_some(()).ok_or_else(|| {
-        Error::Refused(format!(
-            "`{}` has changed since the recovery point; wait for the next point, which has its own copy",
-            file.original
-        ))
-    })
+    if is_same {
+        return Ok(());
+    }
+    Err(Error::Refused(format!(
+        "`{}` has changed since the recovery point; wait for the next point, which has its own copy",
+        file.original
+    )))
 }

@@ -71,8 +71,10 @@ impl Store {
         let (mut vms, missing) = self.survey(vms)?;
         // If this site took the VMs over in a switchover, treat every file of that switchover's last recovery point as
         // belonging to this site's VMs. That includes disks that were detached since.
-        let arrived = self.record.newest.as_ref().filter(|_| self.record.is_final);
-        let arrived = arrived.map_or(&[][..], |it| it.vms.as_slice());
+        let arrived = match &self.record.newest {
+            Some(newest) if self.record.is_final => newest.vms.as_slice(),
+            _ => &[],
+        };
         let own = [arrived, vms.as_slice()].concat();
         self.hand_over(&own)?;
         let (number, token) = (self.record.last_number + 1, base_token(generation));
@@ -114,8 +116,9 @@ impl Store {
         disks.for_each(|file| file.token.clone_from(&token));
         let record = &mut self.record;
         (record.last_number, record.oldest) = (number, number);
-        (record.newest, record.is_owner, record.promoted) =
-            (is_point.then(|| point(vms)), false, None);
+        record.newest = if is_point { Some(point(vms)) } else { None };
+        record.is_owner = false;
+        record.promoted = None;
         unlink(&self.directory.path.join(STAGING))?;
         sweep(&self.directory, 0..0, None)?;
         Ok(missing)

@@ -119,7 +119,9 @@ pub fn rewind(
     outputs: &Outputs,
 ) -> Result<()> {
     let open = |path: &Path| Disk::peek(path)?.ok_or_else(|| Error::Damaged(path.into()));
-    if let Some(pending) = record.pending.as_ref().filter(|_| record.is_newest(number)) {
+    if let Some(pending) = &record.pending
+        && record.is_newest(number)
+    {
         let staging =
             Staging::load(open(&directory.path.join(STAGING))?, Some(pending.staged_bytes))?;
         return outputs

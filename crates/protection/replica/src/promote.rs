@@ -83,9 +83,10 @@ impl Store {
     /// Finishes turning the replica into the VMs' disks, if the record shows that a failover has chosen its point but
     /// not yet reverted the files to it.
     pub(crate) fn finish_promotion(&mut self) -> Result<()> {
-        let Some(point) = self.record.promoted.clone().filter(|_| self.record.is_reverting) else {
+        if !self.record.is_reverting {
             return Ok(());
-        };
+        }
+        let Some(point) = self.record.promoted.clone() else { return Ok(()) };
         let mut outputs = Outputs::new();
         for (vm, file) in files_of(&point.vms).filter(|(_, file)| !is_original(file)) {
             let disk = self.disk(file.file.as_ref())?;

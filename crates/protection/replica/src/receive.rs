@@ -151,10 +151,10 @@ impl Receiver {
         let mut changes =
             Changes::unpack(pages, file.bytes).map_err(|it| Error::Invalid(it.to_string()))?;
         for range in changes.ranges.iter().chain(&changes.zeros) {
-            let left = incoming.allowed_bytes.checked_sub(range.end - range.start);
-            let left = left.filter(|_| file.candidates.all(range));
-            incoming.allowed_bytes =
-                left.ok_or_else(|| invalid("pages are repeated, or no candidates"))?;
+            match incoming.allowed_bytes.checked_sub(range.end - range.start) {
+                Some(left) if file.candidates.all(range) => incoming.allowed_bytes = left,
+                _ => return Err(invalid("pages are repeated, or no candidates")),
+            }
         }
         let (codec, mut rest) = (disk.codec()?, changes.data.as_mut_slice());
         for range in &changes.ranges {
@@ -244,7 +244,8 @@ impl Receiver {
         let number = record.last_number + 1;
         let point = Point { number, at_ms, until_ms: at_ms, vms, copies: BTreeMap::new() };
         let was_in_doubt = std::mem::take(&mut record.is_in_doubt);
-        let previous = record.newest.replace(point).filter(|_| !was_in_doubt);
+        let replaced = record.newest.replace(point);
+        let previous = if was_in_doubt { None } else { replaced };
         if previous.is_none() {
             record.oldest = number;
         }

@@ -48,12 +48,13 @@ pub fn drop_stale_journal(storage: &Path, id: &str, generation: u64) -> Result<(
 pub fn remove(job: &v1::RemoveReplicaJob) -> Result<()> {
     let (directory, generation) = Directory::of(job.replica.as_ref())?;
     if job.number != 0 {
-        return kept::delete(&directory, job.number)?.then_some(()).ok_or_else(|| {
-            Error::NotFound(format!(
-                "there is no point {} of the kind `unreplicated`; other points leave the journal by themselves",
-                job.number
-            ))
-        });
+        if kept::delete(&directory, job.number)? {
+            return Ok(());
+        }
+        return Err(Error::NotFound(format!(
+            "there is no point {} of the kind `unreplicated`; other points leave the journal by themselves",
+            job.number
+        )));
     }
     let lock = match Store::lock(directory.clone(), LOCK_WAIT) {
         Ok(store) if store.record.is_taken_over(generation) => return Ok(()),
@@ -92,9 +93,12 @@ pub fn remove(job: &v1::RemoveReplicaJob) -> Result<()> {
 fn remove_unlisted(mut store: Store) -> Result<Store> {
     let record = &mut store.record;
     let may_run = record.is_final || record.is_owner;
-    let used = [&record.newest, &record.promoted].into_iter().flatten().filter(|_| may_run);
-    let used: Vec<String> =
-        used.flat_map(|it| files_of(&it.vms)).map(|(_, file)| path_of(file).into()).collect();
+    let mut used: Vec<String> = Vec::new();
+    if may_run {
+        for point in [&record.newest, &record.promoted].into_iter().flatten() {
+            used.extend(files_of(&point.vms).map(|(_, file)| path_of(file).into()));
+        }
+    }
     if may_run && used.is_empty() {
         record.files.clear();
     }

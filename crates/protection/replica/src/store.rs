@@ -124,8 +124,11 @@ impl Directory {
                 // damage.
                 let is_new = slots[0].is_none();
                 let newest = slots.into_iter().flatten().flatten().max_by_key(|it| it.serial);
-                let record = newest.or_else(|| is_new.then(Record::default));
-                return record.ok_or_else(|| Error::Damaged(self.path.join(RECORDS[0])));
+                return match newest {
+                    Some(record) => Ok(record),
+                    None if is_new => Ok(Record::default()),
+                    None => Err(Error::Damaged(self.path.join(RECORDS[0]))),
+                };
             }
             before = Some(slots);
         }

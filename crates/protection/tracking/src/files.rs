@@ -123,5 +123,8 @@ fn unframe<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     let (length, rest) = bytes.strip_prefix(MAGIC)?.split_first_chunk()?;
     let (body, rest) = rest.split_at_checked(u64::from_le_bytes(*length).try_into().ok()?)?;
     let is_whole = u64::from_le_bytes(*rest.first_chunk()?) == xxh3_64(body);
-    is_whole.then(|| postcard::from_bytes(body).ok())?
+    if !is_whole {
+        return None;
+    }
+    postcard::from_bytes(body).ok()
 }

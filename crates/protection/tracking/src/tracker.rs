@@ -293,10 +293,11 @@ impl Tracking {
     }
 
     fn take_unsaved_bits(&mut self, epoch: u64) -> Option<Bits> {
-        replace(&mut self.has_unsaved_bits, false).then(|| {
-            self.bits.serial = (epoch, self.bits.serial.1 + 1);
-            self.bits.clone()
-        })
+        if !replace(&mut self.has_unsaved_bits, false) {
+            return None;
+        }
+        self.bits.serial = (epoch, self.bits.serial.1 + 1);
+        Some(self.bits.clone())
     }
 
     /// Ensures that the `.marks` file lists the regions of `range` as possibly changed. The guest waits while that file

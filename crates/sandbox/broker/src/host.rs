@@ -124,8 +124,10 @@ impl Serve for HostService {
                 ));
             }
             Request::RecordExit(record) => {
-                let home = home(grants).filter(|_| record.len() <= EXIT_BYTES_MAX);
-                write_exit(home.ok_or_else(|| refused("this exit record"))?, &record)?;
+                match home(grants) {
+                    Some(home) if record.len() <= EXIT_BYTES_MAX => write_exit(home, &record)?,
+                    _ => return Err(refused("this exit record")),
+                }
                 return Ok((None, Vec::new()));
             }
         };

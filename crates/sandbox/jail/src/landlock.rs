@@ -68,7 +68,9 @@ pub fn restrict(profile: Profile) -> io::Result<Option<u32>> {
     if profile.has_network() {
         allow_path(&ruleset, Path::new("/"), ACCESS_FS_READ_FILE | ACCESS_FS_READ_DIR)?;
     }
-    if let Some(port) = profile.port().filter(|_| abi >= ABI_TCP) {
+    if let Some(port) = profile.port()
+        && abi >= ABI_TCP
+    {
         for port in [port, DNS_PORT].map(u64::from) {
             let rule = NetPortAttr { allowed_access: ACCESS_NET_CONNECT_TCP, port };
             add_rule(&ruleset, RULE_NET_PORT, &rule)?;

@@ -75,9 +75,13 @@ pub(crate) fn wait_for_file(
     cancel: &Cancel,
 ) -> io::Result<Waited> {
     // Add the watch before the first check, so that no change is missed in between.
-    let events = match (!bellwether_broker::is_jailed()).then(|| watch(dir)).transpose() {
-        Err(Errno::NOENT) => return Ok(Waited::DirectoryGone),
-        events => events?,
+    let events = if bellwether_broker::is_jailed() {
+        None
+    } else {
+        match watch(dir) {
+            Err(Errno::NOENT) => return Ok(Waited::DirectoryGone),
+            events => Some(events?),
+        }
     };
     let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
     loop {

@@ -93,7 +93,10 @@ pub async fn send_frames(
         let is_last = requests.has_changed().is_err();
         let wanted = *requests.borrow_and_update();
         let screen = renderer.picture(vga.ok_or_else(no_display)?).await?;
-        let before = shown.replace(Arc::clone(&screen)).filter(|_| wanted.full == answered.full);
+        let mut before = shown.replace(Arc::clone(&screen));
+        if wanted.full != answered.full {
+            before = None;
+        }
         let comparing = spawn_blocking(move || screen.changes_since(before.as_deref()));
         let parts = comparing.await.map_err(failed)?;
         match parts.is_empty() {

@@ -58,7 +58,8 @@ impl Screens {
         input: Streaming<ScreenInput>,
     ) -> Result<Frames, Status> {
         let view = status.view();
-        let Some(machine) = view.machine.clone().filter(|_| has_guest(view.phase)) else {
+        let machine = if has_guest(view.phase) { view.machine.clone() } else { None };
+        let Some(machine) = machine else {
             let state = view.shown().0;
             return Err(Status::unavailable(format!("the VM is not running here: it is {state}")));
         };

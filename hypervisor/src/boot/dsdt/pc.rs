@@ -46,7 +46,7 @@ pub(super) fn code(platform: &Platform) -> Code {
 
 /// The devices under `\_SB` that depend on the VM's settings.
 fn optional_devices(platform: &Platform) -> Code {
-    Code::from_iter(platform.hardware.tpm.then(crate::boot::tpm::dsdt_device))
+    if platform.hardware.tpm { crate::boot::tpm::dsdt_device() } else { Code(Vec::new()) }
 }
 
 fn pci_bridge(platform: &Platform) -> Code {

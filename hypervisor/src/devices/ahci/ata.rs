@@ -218,7 +218,10 @@ fn write(
     is_durable: bool,
 ) -> Result<Action, Failure> {
     let (offset, bytes) = extent.on(disk)?;
-    let data = command.buffer(bytes)?.filter(|_| !disk.is_read_only()).ok_or(REFUSED)?;
+    let data = command.buffer(bytes)?.ok_or(REFUSED)?;
+    if disk.is_read_only() {
+        return Err(REFUSED);
+    }
     Ok(Action::request(RequestKind::Write { offset }, data, is_durable))
 }
 

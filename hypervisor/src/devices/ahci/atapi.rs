@@ -128,7 +128,7 @@ impl DriveV1 {
             Ok::<_, Refusal>(Action::Reply(data))
         };
         let sense = std::mem::take(&mut self.sense);
-        let blocks = image.filter(|_| !self.is_tray_open).map(mmc::blocks_of);
+        let blocks = if self.is_tray_open { None } else { image.map(mmc::blocks_of) };
         let medium =
             blocks.ok_or(if self.is_tray_open { EMPTY_AND_OPEN } else { EMPTY_AND_CLOSED });
         let done = Ok(Action::Done(REASON_STATUS));

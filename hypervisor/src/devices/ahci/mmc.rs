@@ -88,7 +88,7 @@ pub fn disc_information(packet: &Packet) -> Option<Vec<u8>> {
     const UNRESTRICTED: u8 = 0x20;
     // The disc has no space for another session.
     let parts: [&[u8]; 4] = [&[FINALISED, 1, 1, 1, 1, UNRESTRICTED], &[0; 8], &[0xff; 8], &[0; 10]];
-    (packet[1] & 7 == 0).then(|| with_length(&parts))
+    if packet[1] & 7 == 0 { Some(with_length(&parts)) } else { None }
 }
 
 pub fn track_information(packet: &Packet, blocks: u32) -> Option<Vec<u8>> {
@@ -97,8 +97,11 @@ pub fn track_information(packet: &Packet, blocks: u32) -> Option<Vec<u8>> {
         (1 | 2, track_or_session) => track_or_session == 1,
         _ => false,
     };
+    if !exists {
+        return None;
+    }
     // Track 1 of session 1, with data in mode 1, from block 0 on.
-    exists.then(|| with_length(&[&[1, 1, 0, 4, 1, 0], &[0; 16], &blocks.to_be_bytes(), &[0; 8]]))
+    Some(with_length(&[&[1, 1, 0, 4, 1, 0], &[0; 16], &blocks.to_be_bytes(), &[0; 8]]))
 }
 
 /// Answers READ DISC STRUCTURE: the physical format of a DVD, or that it has no copy protection.
@@ -135,7 +138,10 @@ pub fn mode_pages(packet: &Packet, is_tray_locked: bool) -> Option<Vec<u8>> {
         3 => return None,
         _ => {}
     }
-    (!pages.is_empty()).then(|| with_length(&[&[0; 6], &pages.concat()]))
+    if pages.is_empty() {
+        return None;
+    }
+    Some(with_length(&[&[0; 6], &pages.concat()]))
 }
 
 /// Answers GET CONFIGURATION. `blocks` is the size of the medium, or `None` if there is none.

@@ -266,8 +266,11 @@ impl PciDevice for Ahci {
             config.write(register, data);
             was_master && !config.is_bus_master()
         };
-        let ports = state.ports.values_mut().filter(|_| is_cut_off);
-        let abandoned = ports.filter_map(Port::cut_off).collect();
+        let abandoned = if is_cut_off {
+            state.ports.values_mut().filter_map(Port::cut_off).collect()
+        } else {
+            Vec::new()
+        };
         self.run(&mut self.drain(state, abandoned), ..);
     }
 

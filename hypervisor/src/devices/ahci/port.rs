@@ -189,7 +189,10 @@ impl Port {
     pub fn abandon(&mut self) -> Option<Abandoned> {
         let is_needed = !self.running.is_empty() || self.draining > 0;
         self.running.clear();
-        let disk = self.disk.clone().filter(|_| is_needed)?;
+        if !is_needed {
+            return None;
+        }
+        let disk = self.disk.clone()?;
         self.draining += 1;
         Some(Abandoned { port: self.number, disk })
     }

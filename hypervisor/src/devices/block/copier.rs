@@ -53,7 +53,10 @@ impl<'a> Copier<'a> {
             source,
             target,
             mirror,
-            limit: (bytes_per_s != 0).then(|| RateLimit::new(bytes_per_s.max(CHUNK_BYTES))),
+            limit: match bytes_per_s {
+                0 => None,
+                _ => Some(RateLimit::new(bytes_per_s.max(CHUNK_BYTES))),
+            },
             timer: StopSignal::default(),
             room: SpaceReserve::of(target.file()),
             buffer: AlignedBuf::new(CHUNK_BYTES as usize),
@@ -67,9 +70,10 @@ impl<'a> Copier<'a> {
             self.mirror.advance(0);
             // The guest's writes wait during each step, so let them in.
             self.timer.wait(STEP_PAUSE);
-            (self.mirror.stage() == Stage::Copying)
-                .then_some(())
-                .ok_or_else(|| io::Error::other("the disk move has ended"))
+            if self.mirror.stage() != Stage::Copying {
+                return Err(io::Error::other("the disk move has ended"));
+            }
+            Ok(())
         })
     }
 

@@ -266,9 +266,11 @@ impl Disk {
             return self.check_iso();
         }
         let start = self.sector_at(0).map_err(|source| self.unreadable(source))?;
-        match other_format(start.as_slice()).filter(|_| self.is_raw()) {
-            Some(format) => Err(DiskError::OtherFormat { path: self.path.clone(), format }),
-            None => Ok(()),
+        match other_format(start.as_slice()) {
+            Some(format) if self.is_raw() => {
+                Err(DiskError::OtherFormat { path: self.path.clone(), format })
+            }
+            _ => Ok(()),
         }
     }
 

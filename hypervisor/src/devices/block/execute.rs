@@ -83,7 +83,8 @@ pub struct Executor<'a> {
 
 impl<'a> Executor<'a> {
     pub fn new(shared: &'a Shared) -> Self {
-        let vectored = shared.disk.is_vectored().then(|| Arc::new(shared.memory.clone()));
+        let vectored =
+            if shared.disk.is_vectored() { Some(Arc::new(shared.memory.clone())) } else { None };
         let (buffers, warnings) = Default::default();
         Self { shared, buffers, vectored, vectored_bytes: 0, warnings }
     }

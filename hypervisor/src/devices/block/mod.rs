@@ -134,8 +134,10 @@ struct Active {
 impl Active {
     /// Returns `None` if the driver uses no queue.
     fn new(queues: Vec<Option<Queue>>, has_flush: bool) -> Option<Self> {
-        let is_used = queues.iter().any(Option::is_some);
-        is_used.then(|| Self { queues, has_flush, ..Self::default() })
+        if queues.iter().all(Option::is_none) {
+            return None;
+        }
+        Some(Self { queues, has_flush, ..Self::default() })
     }
 
     /// Returns the queue states as if the requests in `again` had never been taken from their queues. To that end,

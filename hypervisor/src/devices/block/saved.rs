@@ -49,8 +49,11 @@ impl SavedForm for BlockV2 {
     const VERSION: u32 = 2;
 
     fn take_earlier(version: u32, bytes: &[u8]) -> Option<postcard::Result<(Self, &[u8])>> {
-        let take = || postcard::take_from_bytes::<BlockV1>(bytes);
-        (version == 1).then(|| take().map(|(state, rest)| (state.into(), rest)))
+        if version != 1 {
+            return None;
+        }
+        let taken = postcard::take_from_bytes::<BlockV1>(bytes);
+        Some(taken.map(|(state, rest)| (state.into(), rest)))
     }
 }
 

@@ -106,7 +106,10 @@ impl IoBackend {
     pub fn for_queues(self, disk: &Disk, queues: usize) -> Vec<Self> {
         let is_parallel =
             matches!(self, Self::Ring(_)) && disk.index() < super::rings::PARALLEL_DISKS;
-        let more = (1..queues).filter(|_| is_parallel).map_while(|_| Ring::new(disk.file()).ok());
+        if !is_parallel {
+            return vec![self];
+        }
+        let more = (1..queues).map_while(|_| Ring::new(disk.file()).ok());
         std::iter::once(self).chain(more.map(|ring| Self::Ring(Box::new(ring)))).collect()
     }
 

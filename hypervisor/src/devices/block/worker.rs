@@ -260,8 +260,12 @@ impl<'a> Worker<'a> {
                 return end.unwrap_or(rest);
             }
             let awaits_turn = !self.is_syncing && !self.unsynced.is_empty();
-            self.backend
-                .wait((takes || awaits_turn).then(|| self.shared.lanes.doorbell(self.lane)));
+            let doorbell = if takes || awaits_turn {
+                Some(self.shared.lanes.doorbell(self.lane))
+            } else {
+                None
+            };
+            self.backend.wait(doorbell);
         }
     }
 

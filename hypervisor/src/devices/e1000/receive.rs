@@ -102,7 +102,10 @@ impl Chip {
 
     fn vlan_tag(&self, frame: &[u8]) -> Option<u16> {
         let word = |at: usize| u16::from_be_bytes([frame[at], frame[at + 1]]);
-        (u32::from(word(ADDRESSES_BYTES)) == self.get(VET)).then(|| word(ADDRESSES_BYTES + 2))
+        if u32::from(word(ADDRESSES_BYTES)) != self.get(VET) {
+            return None;
+        }
+        Some(word(ADDRESSES_BYTES + 2))
     }
 
     fn accepts_vlan(&self, tag: Option<u16>) -> bool {

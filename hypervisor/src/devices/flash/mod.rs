@@ -79,7 +79,8 @@ impl Flash {
 
     /// Has the flash keep the firmware on the NVRAM disk, if there is one.
     pub fn keeping(self, firmware: Option<Wanted>) -> Self {
-        Self { firmware: firmware.filter(|_| self.nvram.is_some()), ..self }
+        let firmware = if self.nvram.is_some() { firmware } else { None };
+        Self { firmware, ..self }
     }
 
     /// Whether [`Self::load`] also loads the firmware's code.

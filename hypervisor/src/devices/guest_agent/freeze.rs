@@ -108,7 +108,9 @@ impl GuestServices {
         let mut frozen = Frozen { services: self, has_hooks, vss_since: None };
         match self.agent.call_with_hooks("guest-fsfreeze-freeze", FREEZE_MAX).await?.as_u64() {
             Some(1..) => {
-                frozen.vss_since = is_windows.then(Instant::now);
+                if is_windows {
+                    frozen.vss_since = Some(Instant::now());
+                }
                 Ok(frozen)
             }
             Some(0) => Err(AgentError::Refused("no file system could be frozen".into())),

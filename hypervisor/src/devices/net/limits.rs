@@ -23,7 +23,10 @@ impl Limits {
     /// `mbit_s` applies to each direction. 0 means no limit.
     pub fn new(mbit_s: u32) -> Self {
         let bytes_per_s = u64::from(mbit_s) * 1_000_000 / 8;
-        let rate = || (mbit_s > 0).then(|| Mutex::new(Bucket::full(bytes_per_s, BURST)));
+        let rate = || match mbit_s {
+            0 => None,
+            _ => Some(Mutex::new(Bucket::full(bytes_per_s, BURST))),
+        };
         Self { rates: Arc::new([rate(), rate()]), put_off: Cell::default() }
     }
 

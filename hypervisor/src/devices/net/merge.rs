@@ -64,7 +64,11 @@ impl Cable {
         if !buffers.fill(queues, len)? {
             // A packet for which even a full queue is too small is dropped.
             self.is_starved = buffers.heads.len() < queues.size(RECEIVE);
-            self.held = self.is_starved.then(|| (self.packet[..len].to_vec(), queues.features));
+            self.held = if self.is_starved {
+                Some((self.packet[..len].to_vec(), queues.features))
+            } else {
+                None
+            };
             buffers.trim(queues, 0);
             return Ok(!self.is_starved);
         }
@@ -89,7 +93,7 @@ impl Cable {
             return Ok(Some((held.len(), held.len())));
         }
         let has_room = self.expects_long && buffers.fill(queues, PACKET_BYTES_MAX)?;
-        let body = has_room.then(|| Body::of(&buffers.joined.writable, queues.memory)).flatten();
+        let body = if has_room { Body::of(&buffers.joined.writable, queues.memory) } else { None };
         let own = if body.is_some() { HEAD_BYTES } else { PACKET_BYTES_MAX };
         Ok(self.read_tap(body)?.map(|len| (len.min(PACKET_BYTES_MAX), len.min(own))))
     }

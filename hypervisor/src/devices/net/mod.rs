@@ -254,7 +254,7 @@ impl Backend for Cable {
 
     fn host(&self) -> Option<BorrowedFd<'_>> {
         let waits = self.is_starved || !self.is_in_use() || self.has_reached_limit(RECEIVE);
-        (!waits).then(|| self.tap().as_fd())
+        if waits { None } else { Some(self.tap().as_fd()) }
     }
 
     fn rest(&self) -> Option<Duration> {
@@ -414,7 +414,7 @@ impl Cable {
             self.is_starved = next.is_none();
             let Some(mut chain) = next else { return Ok(count) };
             let body =
-                self.expects_long.then(|| Body::of(&chain.writable, queues.memory)).flatten();
+                if self.expects_long { Body::of(&chain.writable, queues.memory) } else { None };
             let body_len = body.as_ref().map(|body| body.len);
             let received = self.read_tap(body);
             let Ok(Some(len)) = received else {

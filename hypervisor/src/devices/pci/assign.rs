@@ -45,7 +45,10 @@ fn size_if_unassigned(device: &dyn PciDevice, register: u8) -> Option<(bool, u32
     }
     device.config_write(register, &[0xff; 4]);
     let writable = read(device, register) & address_bits;
-    (writable != 0).then(|| (is_io, 1 << writable.trailing_zeros()))
+    if writable == 0 {
+        return None;
+    }
+    Some((is_io, 1 << writable.trailing_zeros()))
 }
 
 fn read(device: &dyn PciDevice, register: u8) -> u32 {

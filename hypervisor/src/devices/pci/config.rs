@@ -170,7 +170,10 @@ impl ConfigSpace {
 
     /// Where BAR 0 is, if memory decoding is on.
     pub fn bar0(&self) -> Option<u64> {
-        self.commands(COMMAND_MEMORY).then(|| u64::from(self.dword(BAR0) & !0xf))
+        if !self.commands(COMMAND_MEMORY) {
+            return None;
+        }
+        Some(u64::from(self.dword(BAR0) & !0xf))
     }
 
     /// Whether the guest lets the function read and write its memory.

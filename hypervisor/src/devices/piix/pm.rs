@@ -165,7 +165,10 @@ impl Timed for PowerManagement {
     fn tick(&self) -> Option<Duration> {
         let ticks = self.advance();
         let left_ns = (u128::from(next_overflow(ticks) - ticks) * 1_000_000_000).div_ceil(TIMER_HZ);
-        self.acpi_pm.is_timer_event_enabled().then(|| Duration::from_nanos(left_ns as u64))
+        if !self.acpi_pm.is_timer_event_enabled() {
+            return None;
+        }
+        Some(Duration::from_nanos(left_ns as u64))
     }
 
     fn ticker(&self) -> &Ticker {

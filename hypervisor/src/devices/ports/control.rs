@@ -82,7 +82,7 @@ impl ControlV1 {
                 _ => [&message(PORT_NAME), AGENT_NAME].concat(),
             });
         }
-        std::mem::take(&mut self.owes_open).then(|| message(PORT_OPEN))
+        if std::mem::take(&mut self.owes_open) { Some(message(PORT_OPEN)) } else { None }
     }
 }
 

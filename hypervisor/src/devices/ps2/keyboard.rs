@@ -51,10 +51,9 @@ impl KeyboardV1 {
 
     pub fn write(&mut self, byte: u8) {
         // If the driver sends a command where a parameter is expected, the earlier command is cancelled.
-        let command = self.command.take().filter(|_| byte < SET_LEDS);
-        let reply = match command {
-            Some(command) => self.take_parameter(command, byte),
-            None => self.execute(byte),
+        let reply = match self.command.take() {
+            Some(command) if byte < SET_LEDS => self.take_parameter(command, byte),
+            _ => self.execute(byte),
         };
         self.replies = reply.into();
     }

@@ -146,11 +146,14 @@ impl RtcV1 {
 
     /// The time from the last [`Self::advance`] until the interrupt may be raised.
     pub(super) fn next_interrupt_ns(&self) -> Option<u64> {
+        if self.is_interrupting() {
+            return None;
+        }
         let period = if self.control & PERIODIC != 0 { self.period_ns() } else { None };
         let periodic = period.map(|period| period - self.seen_ns % period);
         let is_watched = self.control & (ALARM | UPDATE) != 0 && self.is_counting();
-        let update = is_watched.then(|| self.until_update_ns());
-        periodic.into_iter().chain(update).min().filter(|_| !self.is_interrupting())
+        let update = if is_watched { Some(self.until_update_ns()) } else { None };
+        periodic.into_iter().chain(update).min()
     }
 
     /// Reads the selected register. The caller must call [`Self::advance`] first.
@@ -221,7 +224,7 @@ impl RtcV1 {
             rate @ (1 | 2) => rate + 7,
             rate => rate,
         };
-        self.is_divider_running().then(|| (SECOND_NS << rate) >> 16)
+        if self.is_divider_running() { Some((SECOND_NS << rate) >> 16) } else { None }
     }
 
     fn is_alarm(&self, seconds: u64) -> bool {

@@ -140,7 +140,7 @@ impl Crb {
 
     /// The command that the guest is waiting for.
     pub fn command(&self) -> Option<&[u8]> {
-        self.check_command().ok().filter(|_| self.0.is_started)
+        if self.0.is_started { self.check_command().ok() } else { None }
     }
 
     /// Validates the command's size and tag. swtpm would wait for the rest of a truncated command, and would treat an

@@ -24,7 +24,10 @@ pub struct VideoRam(pub GuestMemory);
 
 impl VideoRam {
     fn address(offset: u64, length: usize) -> Option<GuestAddress> {
-        (offset + length as u64 <= VIDEO_RAM_BYTES).then(|| GuestAddress(VIDEO_RAM + offset))
+        if offset + length as u64 > VIDEO_RAM_BYTES {
+            return None;
+        }
+        Some(GuestAddress(VIDEO_RAM + offset))
     }
 
     /// Reads video RAM. A read beyond its end returns zeros.
@@ -83,7 +86,10 @@ impl Window<'_> {
         }
         let mapped = [0..0x2_0000, 0..0x1_0000, 0x1_0000..0x1_8000, 0x1_8000..0x2_0000];
         let mapped = &mapped[usize::from(graphics[GRAPHICS_MISC] >> 2 & 3)];
-        let at = mapped.contains(&offset).then(|| (offset - mapped.start) as usize)?;
+        if !mapped.contains(&offset) {
+            return None;
+        }
+        let at = (offset - mapped.start) as usize;
         let (index, read, written) = if bit(sequencer[SEQUENCER_MEMORY], 3) {
             (at / 4, at % 4, 1 << (at % 4))
         } else if bit(graphics[GRAPHICS_MODE], 4) {

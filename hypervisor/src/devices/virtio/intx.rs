@@ -42,15 +42,18 @@ impl Intx {
     /// Records the addresses of the driver's available rings, or clears them if no driver is active. Call this after
     /// each change of the device status.
     pub fn set_driver(&self, common: &Common) {
-        let queues = common.queues.iter().filter(|_| common.is_active());
-        self.state.lock().rings = queues.map(|queue| queue.driver).collect();
+        let mut rings = Vec::new();
+        if common.is_active() {
+            rings.extend(common.queues.iter().map(|queue| queue.driver));
+        }
+        self.state.lock().rings = rings;
     }
 
     /// Whether the driver wants an interrupt on the pin when this queue has used buffers.
     pub fn is_wanted_for(&self, queue: usize) -> bool {
         let ring = {
             let state = self.state.lock();
-            state.rings.get(queue).copied().filter(|_| !state.has_msix)
+            if state.has_msix { None } else { state.rings.get(queue).copied() }
         };
         // Make the new used index visible before reading `NO_INTERRUPT`. A driver clears that flag and then checks the
         // index once more, so no completion is missed.

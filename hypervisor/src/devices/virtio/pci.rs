@@ -336,7 +336,7 @@ impl PciDevice for VirtioPci {
         self.place_doorbells(&mut config);
         self.configure_pin(&config);
         let control = config.msix_control();
-        let window = config.is_window_data(register).then(|| config.window()).flatten();
+        let window = if config.is_window_data(register) { config.window() } else { None };
         let word = config.space.dword(config.window_at + WINDOW_DATA).to_le_bytes();
         drop(config);
         if is_cut_off {

@@ -231,10 +231,10 @@ impl Switch {
 
     /// Connects the guest to a listener of the host, if there is one.
     fn connect(&mut self, key: Key, header: &Header) -> bool {
-        let Some(listener) = self.listener.as_ref().filter(|_| !self.is_full() && key.0 != NO_PORT)
-        else {
+        let Some(listener) = &self.listener else { return false };
+        if self.is_full() || key.0 == NO_PORT {
             return false;
-        };
+        }
         let reached = listener.reach(key.0).and_then(|socket| {
             epoll::add(&self.events, &socket, data(key), watched())?;
             Ok(socket)

@@ -45,7 +45,7 @@ pub(super) fn attach(board: &mut Board) -> Result<Arc<Input>, MachineError> {
     let woken = Arc::clone(&ps2);
     board.on_wake(move || woken.release_stuck_keys());
     let has_display = board.spec.options.hardware.display != Display::None;
-    let usb = has_display.then(|| attach_usb(board)).transpose()?;
+    let usb = if has_display { Some(attach_usb(board)?) } else { None };
     let gate = Arc::clone(board.gate);
     Ok(Arc::new(Input { gate, ps2, usb, last_pointer: Mutex::default() }))
 }

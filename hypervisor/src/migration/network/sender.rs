@@ -127,9 +127,11 @@ impl Outgoing {
         self.confirm(1)?;
         self.streams.truncate(1);
         let before = std::mem::replace(&mut self.synced, sections);
-        let changed =
-            |(at, it): (usize, &Section)| (before.get(at) != Some(it)).then(|| to_wire(it.clone()));
-        let sections = self.synced.iter().enumerate().map(changed).collect();
+        let mut sections = Vec::with_capacity(self.synced.len());
+        for (at, section) in self.synced.iter().enumerate() {
+            let is_changed = before.get(at) != Some(section);
+            sections.push(if is_changed { Some(to_wire(section.clone())) } else { None });
+        }
         let head = SyncHead { token, sections, batch_bytes: batches.len() as u64 };
         let link = &mut self.streams[0].sink;
         link.set_timeout(Timeout::Stall(timeout));

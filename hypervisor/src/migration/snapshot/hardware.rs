@@ -32,7 +32,10 @@ impl HardwareV1 {
     pub(super) fn difference(&self, other: &Self) -> Option<(String, String)> {
         let pairs = self.settings().into_iter().zip(other.settings());
         let (ours, theirs): (Vec<_>, Vec<_>) = pairs.filter(|(a, b)| a != b).unzip();
-        (!ours.is_empty()).then(|| (ours.join(" and "), theirs.join(" and ")))
+        if ours.is_empty() {
+            return None;
+        }
+        Some((ours.join(" and "), theirs.join(" and ")))
     }
 
     fn settings(&self) -> [String; 5] {

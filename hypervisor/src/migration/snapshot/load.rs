@@ -205,9 +205,11 @@ impl Machine {
     ) -> Result<(State, DiskFilesV1), LoadError> {
         let devices: Option<DevicesV1> = take_if_present(&mut sections, None)?;
         let disk_files: Option<DiskFilesV1> = take_if_present(&mut sections, None)?;
-        let disk_files = disk_files.filter(|_| !accept_disks).unwrap_or_default();
+        let disk_files =
+            if accept_disks { DiskFilesV1::default() } else { disk_files.unwrap_or_default() };
         let revision: Option<super::revision::RevisionV1> = take_if_present(&mut sections, None)?;
-        if let Some(mut known) = devices.as_ref().filter(|_| fit).map(|it| it.plugged.clone()) {
+        if fit && let Some(devices) = &devices {
+            let mut known = devices.plugged.clone();
             follow_moves(&mut known.disks, self, Path::new(path));
             let is_large = |slot| revision.iter().any(|it| it.large_sectors.contains(&slot));
             if self.plugs.fit(&known, is_large)? {

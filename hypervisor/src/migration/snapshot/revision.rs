@@ -39,13 +39,16 @@ fn settings(saved: Option<&RevisionV1>) -> [String; 3] {
 
 impl Machine {
     pub(super) fn save_revision(&self) -> Option<RevisionV1> {
+        if !self.spec.is_revised() {
+            return None;
+        }
         let large =
             self.plugs.disks().into_iter().filter(|it| it.device.disk().has_large_sectors());
         let mtus = self.plugs.nics().into_iter().filter_map(|nic| match &nic.device {
             Nic::Virtio(unit) => Some((nic.slot as u8, unit.device.mtu())),
             Nic::E1000(_) => None,
         });
-        self.spec.is_revised().then(|| RevisionV1 {
+        Some(RevisionV1 {
             revision: self.spec.ext.revision.number(),
             secure_boot: self.spec.ext.secure_boot,
             large_sectors: large.map(|unit| unit.device.disk().index() as u8).collect(),

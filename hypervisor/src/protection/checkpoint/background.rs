@@ -26,7 +26,7 @@ pub struct Pace {
 impl Pace {
     /// Like [`Self::take`], with an error if the copy must stop.
     pub fn advance(&self, bytes: u64) -> io::Result<()> {
-        self.take(bytes).then_some(()).ok_or_else(|| io::Error::other("the copy was cancelled"))
+        if self.take(bytes) { Ok(()) } else { Err(io::Error::other("the copy was cancelled")) }
     }
 
     /// Counts `bytes` as copied and waits for the rate limit. Returns false if the copy must stop.

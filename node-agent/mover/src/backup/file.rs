@@ -83,7 +83,9 @@ impl File {
         let (method, note, tracked_runs) = match (&self.parent, self.distrust, changed) {
             (None, ..) => ("full", String::new(), 0),
             (Some(parent), Some(why), changed) => {
-                claimed = changed.ok().filter(|_| parent.is_whole());
+                if parent.is_whole() {
+                    claimed = changed.ok();
+                }
                 ("compared", why.into(), 0)
             }
             _ if is_unchanged => ("unchanged", String::new(), self.previous.tracked_runs),
@@ -119,13 +121,14 @@ impl Upload {
         let (claimed, name) = (self.claimed.as_ref()?, &self.record.name);
         let is_missed = |chunk: &u64| !claimed.any(&(chunk * CHUNK..(chunk + 1) * CHUNK));
         let missed = writer.changed(self.id?).into_iter().filter(is_missed).count();
-        (missed > 0).then(|| {
-            tracing::error!(vm, file = name, missed, "tracking had missed changed blocks");
-            format!(
-                "tracking had missed changes in {missed} blocks of {name} of VM {vm}. This backup has \
-                 them, but earlier ones may not; check whether anything but the VM writes that disk"
-            )
-        })
+        if missed == 0 {
+            return None;
+        }
+        tracing::error!(vm, file = name, missed, "tracking had missed changed blocks");
+        Some(format!(
+            "tracking had missed changes in {missed} blocks of {name} of VM {vm}. This backup has \
+             them, but earlier ones may not; check whether anything but the VM writes that disk"
+        ))
     }
 }
 

@@ -112,13 +112,14 @@ impl Guest {
         send: impl Fn(v1::DataFrame) -> Result<()>,
     ) -> Result<v1::DataFrame> {
         let (path, file, others) = self.find(request)?;
-        let is_no_file = || {
-            format!(
+        if file.kind != "file" {
+            let why = format!(
                 "`{}` is not a regular file; `bell backup files list` shows the files",
                 excerpt(&request.path)
-            )
-        };
-        if let Some(why) = (file.kind != "file").then(is_no_file).or(others) {
+            );
+            return Err(Status::invalid_argument(why).into());
+        }
+        if let Some(why) = others {
             return Err(Status::invalid_argument(why).into());
         }
         let (mut offset, total_bytes) = (0, file.bytes);
@@ -129,8 +130,10 @@ impl Guest {
             if offset > total_bytes { Err(resized()) } else { send(frame) }
         };
         self.fish.stream("download", &[&names::as_file(&path), b"-"], relay)?.map_err(damaged)?;
-        let last = v1::DataFrame { offset, total_bytes, last: true, ..<_>::default() };
-        (offset == total_bytes).then_some(last).ok_or_else(resized)
+        if offset != total_bytes {
+            return Err(resized());
+        }
+        Ok(v1::DataFrame { offset, total_bytes, last: true, ..<_>::default() })
     }
 
     /// Mounts the file system that has the requested path. Also returns a remark if that choice is not the only one.
@@ -176,8 +179,11 @@ impl Guest {
             return Err(failure.unwrap_or_else(|| Status::not_found(text).into()));
         };
         self.mount(&holders[0])?;
-        let others = (holders.len() > 1)
-            .then(|| format!("several file systems have this path; {}", choose(&holders)));
+        let others = if holders.len() > 1 {
+            Some(format!("several file systems have this path; {}", choose(&holders)))
+        } else {
+            None
+        };
         Ok((path, file, others))
     }
 
@@ -189,11 +195,10 @@ impl Guest {
         {
             return Ok(Err(why.clone()));
         }
-        let root = self
-            .system
-            .get("/")
-            .filter(|_| filesystem == SYSTEM)
-            .map_or(filesystem, String::as_str);
+        let root = match self.system.get("/") {
+            Some(root) if filesystem == SYSTEM => root.as_str(),
+            _ => filesystem,
+        };
         let mut path = path.to_vec();
         if self.filesystems.get(root).is_some_and(|it| it == "ntfs")
             && self.describe("statns", &path)?.is_err()

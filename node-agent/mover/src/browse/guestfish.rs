@@ -115,8 +115,10 @@ impl Guestfish {
         let mut output = Vec::new();
         let keep = |part: &[u8]| {
             output.extend_from_slice(part);
-            let is_bounded = output.len() <= REPLY_BYTES_MAX;
-            is_bounded.then_some(()).ok_or_else(|| unusable("its reply exceeds 256 MiB"))
+            if output.len() > REPLY_BYTES_MAX {
+                return Err(unusable("its reply exceeds 256 MiB"));
+            }
+            Ok(())
         };
         Ok(self.stream(command, arguments, keep)?.map(|()| output))
     }

@@ -94,7 +94,9 @@ impl<'a> Comparison<'a> {
     }
 
     pub fn complete(mut self) -> Result<()> {
-        if let Some(direct) = self.direct.as_mut().filter(|_| self.sent.direct_bytes > 0) {
+        if self.sent.direct_bytes > 0
+            && let Some(direct) = &mut self.direct
+        {
             self.link.wait(direct.flush().map(Ok))?.map_err(|it| self.broken(&it))?;
         }
         self.link.send_frame(Frame::Sent(v1::FilesSent { complete: true, ..self.sent }))
@@ -107,7 +109,7 @@ impl<'a> Comparison<'a> {
                 Some(Frame::Hashes(reply)) if reply.name == name => {
                     let is_whole = reply.hashes.len().is_multiple_of(BLOCK_HASH_BYTES);
                     let is_bounded = reply.zero_blocks <= u64::from(u32::MAX);
-                    return (is_whole && is_bounded).then_some(reply).ok_or_else(out_of_turn);
+                    return if is_whole && is_bounded { Ok(reply) } else { Err(out_of_turn()) };
                 }
                 // Skip a `has_file` reply for another file. `send` reads replies only while a file has blocks to
                 // compare, so the reply for a file without such blocks is still in the queue.

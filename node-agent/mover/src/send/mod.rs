@@ -130,7 +130,7 @@ impl<'a> Sender<'a> {
         let offers: Vec<Offer> = offers.collect();
         self.announce(offers.iter().map(Offer::packed).collect::<Result<_>>()?, consistency)?;
 
-        let direct = self.route.connection.as_mut().filter(|_| request.direct);
+        let direct = if request.direct { self.route.connection.as_mut() } else { None };
         let mut comparison = Comparison::new(&self.job.vm_id, &mut self.inputs, self.link, direct);
         for offer in &offers {
             match (&offer.at_rest, &mut point, offer.file.slot) {

@@ -108,7 +108,9 @@ impl Managed {
         let profile = format!("allow profile {kind}");
         let mut caps = vec!["mon", &profile, "osd", "allow *"];
         caps.extend(if kind == "mgr" { ["mds", "allow *"] } else { ["mgr", &profile] });
-        caps.extend((kind == "mds").then_some(["mds", "allow"]).into_iter().flatten());
+        if kind == "mds" {
+            caps.extend(["mds", "allow"]);
+        }
         let keyring = self
             .ceph
             .order(json!({"prefix": "auth get-or-create", "entity": name, "caps": caps}))

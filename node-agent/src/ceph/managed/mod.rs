@@ -97,14 +97,17 @@ impl Managed {
             v1::CephConfig::decode(&*std::fs::read(&path).context("read", &path)?)
                 .context("read", &path)
         };
-        let stored = path.exists().then(read).and_then(|it| {
-            it.inspect_err(
-                |error| tracing::warn!(%error, "waiting for the leader to configure Ceph again"),
-            )
-            .ok()
-        });
+        let mut stored = v1::CephConfig::default();
+        if path.exists() {
+            match read() {
+                Ok(config) => stored = config,
+                Err(error) => {
+                    tracing::warn!(%error, "waiting for the leader to configure Ceph again")
+                }
+            }
+        }
         let managed = Self {
-            config: watch::Sender::new(stored.unwrap_or_default()),
+            config: watch::Sender::new(stored),
             ceph: Connection::new(dir.conf(), node.allow(COMMAND_TIMEOUT)),
             settings: settings.clone(),
             known: Mutex::default(),
@@ -138,7 +141,10 @@ impl Managed {
     /// Ceph's configuration file, if a path lies on managed Ceph.
     pub fn conf_for(&self, path: &Path) -> Option<PathBuf> {
         let config = self.config.borrow();
-        (!config.path.is_empty() && path.starts_with(&config.path)).then(|| self.dir.conf())
+        if config.path.is_empty() || !path.starts_with(&config.path) {
+            return None;
+        }
+        Some(self.dir.conf())
     }
 
     fn address(&self, network: &str) -> Result<IpAddr> {

@@ -110,8 +110,8 @@ impl Managed {
         self.known.lock().client = None;
         // After a power cut of all hosts, the MDS would wait 45 s for the old clients.
         // A client of this boot may still serve VMs, after `umount --lazy`.
-        self.retire_client(last_client.filter(|_| boot != Some(&self.node.boot_id.to_string())))
-            .await?;
+        let is_of_this_boot = boot == Some(&self.node.boot_id.to_string());
+        self.retire_client(if is_of_this_boot { None } else { last_client }).await?;
         let is_served = self.ceph.ask::<FsDump>("", "fs dump").await?.serving().is_ok();
         if !is_served || !self.is_due(fuse).await? {
             return Ok(());

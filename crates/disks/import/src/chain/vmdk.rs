@@ -148,5 +148,7 @@ impl Extent {
 /// The text between the first two quotation marks.
 fn quoted(line: &[u8]) -> Option<&[u8]> {
     let mut parts = line.split(|byte| *byte == b'"');
-    parts.nth(1).filter(|_| parts.next().is_some())
+    let text = parts.nth(1)?;
+    let _after_the_closing_mark = parts.next()?;
+    Some(text)
 }

@@ -37,7 +37,10 @@ pub(crate) fn check_lun(device: &File) -> Result<(), LunError> {
     if let Layout::Part(what) = Lun::of(device)?.layout {
         return Err(LunError::Part(what));
     }
-    knows_reservations(device).then_some(()).ok_or(LunError::NoReservations)
+    if !knows_reservations(device) {
+        return Err(LunError::NoReservations);
+    }
+    Ok(())
 }
 
 /// Whether the device supports persistent reservations, judged by its replies to reservation commands.

@@ -232,8 +232,10 @@ fn question(device: &File, action: u8, data: &mut [u8]) -> i32 {
 /// Parses the reply to READ RESERVATION: generation, additional length, and the holder's key if there is one.
 fn reserved_by(data: &[u8; 24]) -> Option<u64> {
     let [_, _, _, _, l0, l1, l2, l3, key @ ..] = *data;
-    let key = key.first_chunk().map(|key| u64::from_be_bytes(*key));
-    key.filter(|_| u32::from_be_bytes([l0, l1, l2, l3]) >= 16)
+    if u32::from_be_bytes([l0, l1, l2, l3]) < 16 {
+        return None;
+    }
+    key.first_chunk().map(|key| u64::from_be_bytes(*key))
 }
 
 /// Parses the reply to READ KEYS: generation, length of the whole list, and as many keys as fit.

@@ -111,7 +111,7 @@ impl Locked {
         };
         self.s3.on_versions("check", &name, is_declined, (locked.clone(), until), attack)?;
         let holds = self.holds(locked, extended)? && self.read(locked, None)?.is_some();
-        holds.then_some(()).ok_or_else(ignored)
+        if holds { Ok(()) } else { Err(ignored()) }
     }
 
     /// Writes an object that is locked from the start.
@@ -216,9 +216,9 @@ impl Locked {
             return Ok(known.clone());
         }
         let versions = self.history(name)?;
-        self.listed
-            .lock()
-            .extend((!versions.is_empty()).then(|| (name.to_owned(), versions.clone())));
+        if !versions.is_empty() {
+            self.listed.lock().insert(name.to_owned(), versions.clone());
+        }
         Ok(versions)
     }
 

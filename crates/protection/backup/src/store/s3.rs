@@ -313,7 +313,10 @@ fn is_name(text: &str) -> bool {
 
 /// Splits an S3 URL into the endpoint, the bucket and the prefix.
 fn parse<'a>(url: &'a str, region: &str) -> Option<(String, &'a str, Path)> {
-    let (scheme, rest) = url.split_once("://").filter(|_| !url.contains(['@', '?', '#']))?;
+    if url.contains(['@', '?', '#']) {
+        return None;
+    }
+    let (scheme, rest) = url.split_once("://")?;
     let (endpoint, path) = match scheme {
         "s3" => (format!("https://s3.{region}.amazonaws.com"), rest),
         "http" | "https" => {
@@ -321,12 +324,18 @@ fn parse<'a>(url: &'a str, region: &str) -> Option<(String, &'a str, Path)> {
             let authority: http::uri::Authority = host.parse().ok()?;
             let has_valid_port = authority.port_u16().is_some() || authority.host() == host;
             let is_host = is_name(authority.host()) || host.starts_with('[');
-            (has_valid_port && is_host).then(|| (format!("{scheme}://{host}"), path))?
+            if !has_valid_port || !is_host {
+                return None;
+            }
+            (format!("{scheme}://{host}"), path)
         }
         _ => return None,
     };
     let (bucket, prefix) = path.split_once('/').unwrap_or((path, ""));
-    is_name(bucket).then_some((endpoint, bucket, Path::parse(prefix).ok()?))
+    if !is_name(bucket) {
+        return None;
+    }
+    Some((endpoint, bucket, Path::parse(prefix).ok()?))
 }
 
 /// The server that an [`S3Location::url`] names, for choosing a proxy; `None` if the URL is invalid.

@@ -166,11 +166,13 @@ impl ThinCopies {
             return Ok(());
         }
         let file = disk.file().metadata()?;
-        let mut needed = 0;
         // CephFS reports every file as fully allocated.
-        for copy in self.0.lock().copies.iter().filter(|_| !fs::may_be_cephfs(disk.file())) {
-            needed += (file.blocks() * 512).min(copy.bytes() - copy.preserved_bytes());
-            SpaceReserve::check(fs::parent(&copy.path), needed)?;
+        if !fs::may_be_cephfs(disk.file()) {
+            let mut needed = 0;
+            for copy in &self.0.lock().copies {
+                needed += (file.blocks() * 512).min(copy.bytes() - copy.preserved_bytes());
+                SpaceReserve::check(fs::parent(&copy.path), needed)?;
+            }
         }
         for start in (0..file.len()).step_by(FILL_BYTES as usize) {
             let part = start..file.len().min(start + FILL_BYTES);

@@ -161,7 +161,7 @@ impl ThinCopy {
         if self.is_full() {
             return Ok(());
         }
-        let now = now.filter(|_| self.header.disk == path_hash(disk));
+        let now = if self.header.disk == path_hash(disk) { now } else { None };
         self.header.check(now, self.stored_s)?;
         let cut_off = now.and_then(|it| self.lacking(&(it.bytes..u64::MAX)).next());
         cut_off.map_or(Ok(()), |_| Err(Invalid::Modified.into()))

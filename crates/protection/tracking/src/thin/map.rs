@@ -65,7 +65,7 @@ impl Header {
     pub fn read(file: &File) -> io::Result<Self> {
         let mut sector = [0; SECTOR_BYTES];
         read_at(file, &mut sector, 0)?;
-        let body = sector.strip_prefix(MAGIC).filter(|_| sealed(0, sector) == sector);
+        let body = if sealed(0, sector) == sector { sector.strip_prefix(MAGIC) } else { None };
         Ok(body.and_then(|it| postcard::from_bytes(it).ok()).ok_or(Invalid::Damaged)?)
     }
 
@@ -89,7 +89,7 @@ impl Header {
             let until_s = at_s.max(stored_s).saturating_add(WRITTEN_WITHIN_S);
             now.modified >= self.version.modified && now.modified.0 <= until_s
         });
-        (is_announced || now == self.version).then_some(()).ok_or(Invalid::Modified)
+        if is_announced || now == self.version { Ok(()) } else { Err(Invalid::Modified) }
     }
 
     fn sectors(&self) -> usize {
@@ -114,7 +114,10 @@ impl Blocks {
         let mut sectors = vec![[0; SECTOR_BYTES]; header.sectors()];
         read_at(file, sectors.as_flattened_mut(), SECTOR_BYTES)?;
         let is_whole = (1..).zip(&sectors).all(|(number, it)| sealed(number, *it) == *it);
-        Ok(is_whole.then_some(Self(sectors)).ok_or(Invalid::Damaged)?)
+        if !is_whole {
+            return Err(Invalid::Damaged.into());
+        }
+        Ok(Self(sectors))
     }
 
     /// The content of the map's file.

@@ -87,7 +87,10 @@ impl LockedDisk for File {
 pub type Advance<'a> = &'a dyn Fn(u64) -> io::Result<()>;
 
 fn confirm(disk: &dyn LockedDisk) -> io::Result<()> {
-    disk.is_owned().then_some(()).ok_or_else(|| io::Error::other("the VM may have another runner"))
+    if !disk.is_owned() {
+        return Err(io::Error::other("the VM may have another runner"));
+    }
+    Ok(())
 }
 
 fn map_path(copy: &Path) -> PathBuf {

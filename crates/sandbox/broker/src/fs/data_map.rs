@@ -49,9 +49,10 @@ impl DataMap {
     /// On managed Ceph, this can take seconds. If `may_continue` returns false meanwhile, the result is the default value,
     /// which asks only the file system.
     pub fn of(file: &File, may_continue: impl Fn() -> bool) -> Self {
-        let Some(own) = may_be_cephfs(file).then(|| file.try_clone().ok()).flatten() else {
+        if !may_be_cephfs(file) {
             return Self::default();
-        };
+        }
+        let Ok(own) = file.try_clone() else { return Self::default() };
         let (sender, listing) = mpsc::channel();
         // If the thread cannot start, the channel is closed.
         let _detached = thread::Builder::new().spawn(move || {
@@ -199,7 +200,10 @@ fn parse_layout(layout: &str) -> Option<(u64, &str)> {
 fn objects_of(listing: impl BufRead, inode: u64, file_bytes: u64) -> Option<BTreeSet<u32>> {
     let (prefix, mut objects) = (format!("{inode:x}."), BTreeSet::new());
     for (count, line) in (0..).zip(listing.lines()) {
-        let line = line.ok().filter(|_| count < file_bytes / BYTES_PER_LINE)?;
+        if count >= file_bytes / BYTES_PER_LINE {
+            return None;
+        }
+        let line = line.ok()?;
         if let Some(index) = line.strip_prefix(&prefix) {
             objects.insert(u32::from_str_radix(index, 16).ok()?);
         }

@@ -162,10 +162,12 @@ struct Resolved {
 }
 
 fn covering<'a>(grants: &'a Grants, path: &'a Path, writes: bool) -> Option<(&'a Path, &'a Path)> {
-    let split = |grant: &'a FileGrant| grant.split(path).filter(|_| grant.writable || !writes);
     // Only the lock service touches a runner's claim, whatever else is granted.
-    let is_claim = grants.runner.as_ref().is_some_and(|runner| runner.claim == path);
-    let splits = grants.files.iter().filter_map(split).filter(|_| !is_claim);
+    if grants.runner.as_ref().is_some_and(|runner| runner.claim == path) {
+        return None;
+    }
+    let sufficient = grants.files.iter().filter(|grant| grant.writable || !writes);
+    let splits = sufficient.filter_map(|grant| grant.split(path));
     splits.min_by_key(|(_, rest)| rest.as_os_str().len())
 }
 
