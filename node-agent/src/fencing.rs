@@ -15,6 +15,15 @@ use bellwether_lease::{LeaseError, LeasePage};
 use bellwether_proto::v1;
 use parking_lot::Mutex;
 
+/// Why the fencer's status is not known.
+#[derive(Debug, thiserror::Error)]
+enum NoFacts {
+    #[error("the fencer is not running (bellwether-fencer.service)")]
+    NotRunning,
+    #[error("cannot read the fencer's status file: {0}")]
+    Unreadable(std::io::Error),
+}
+
 /// The fencer's directory, as this agent uses it.
 #[derive(Debug)]
 pub struct Fencing {
@@ -30,19 +39,17 @@ impl Fencing {
     }
 
     /// The fencer's status file, or why it cannot be read.
-    fn facts(&self) -> Result<Facts, String> {
-        match Facts::read(&self.directory) {
-            Ok(Some(facts)) => Ok(facts),
-            Ok(None) => Err("the fencer is not running (bellwether-fencer.service)".into()),
-            Err(error) => Err(format!("cannot read the fencer's status file: {error}")),
-        }
+    fn facts(&self) -> Result<Facts, NoFacts> {
+        Facts::read(&self.directory).map_err(NoFacts::Unreadable)?.ok_or(NoFacts::NotRunning)
     }
 
     /// The watchdog guarantee that this node can currently give to the leader, or the reason why it can give none.
     pub fn promise(&self) -> v1::Watchdog {
         let facts = match self.facts() {
             Ok(facts) => facts,
-            Err(problem) => return v1::Watchdog { problem, ..v1::Watchdog::default() },
+            Err(error) => {
+                return v1::Watchdog { problem: error.to_string(), ..v1::Watchdog::default() };
+            }
         };
         match facts.proof() {
             Ok(Bound { watchdog_ms, pet_ms }) => {

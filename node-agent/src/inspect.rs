@@ -1,5 +1,7 @@
 //! Checks whether this node can run a VM, without changing anything.
 
+mod problem;
+
 use std::fs::File;
 use std::io::{Seek, SeekFrom};
 use std::os::unix::fs::{FileExt, FileTypeExt};
@@ -10,12 +12,12 @@ use bellwether_image::{Qcow2, is_cd};
 use bellwether_luks::Codec;
 use bellwether_proto::v1;
 use bellwether_types::size::SECTOR_BYTES;
-use bellwether_types::text::shell_word;
 use bellwether_types::vm::{
     DiskBus, DiskSpec, Firmware, LARGE_SECTOR_BYTES, NVRAM_BYTES, NicSpec, Spec,
 };
 use bellwether_types::{BIOS_PATHS, ClusterId, DiskFormat};
 
+use self::problem::{FileProblem, VmProblem};
 use crate::keys::Keys;
 use crate::own_files::OwnFiles;
 use crate::storage;
@@ -42,19 +44,23 @@ pub fn problems(
     if let Err(error) = storage::require_dirs(storage_root, cluster) {
         problems.push(file_problem(None, error.to_string()));
     }
-    if let Err(text) = kernel_problem(spec) {
-        problems.push(file_problem(spec.kernel.as_deref(), text));
+    let describe = |problem: VmProblem| format!("VM {}: {problem}", spec.name);
+    if let Err(problem) = check_boot(spec) {
+        problems.push(file_problem(spec.kernel.as_deref(), describe(problem)));
     }
-    if let Err(text) = initrd_problem(spec) {
-        problems.push(file_problem(spec.initrd.as_deref(), text));
+    if let Err(problem) = check_initrd(spec) {
+        problems.push(file_problem(spec.initrd.as_deref(), describe(problem)));
     }
     for disk in &spec.disks {
-        if let Err(text) = disk_problem(spec, disk, keys) {
-            problems.push(file_problem(Some(&disk.path), text));
+        if let Err(problem) = check_disk(spec, disk, keys) {
+            problems.push(file_problem(Some(&disk.path), describe(problem)));
         }
     }
-    for text in spec.nics.iter().filter_map(|nic| bridge_problem(spec, nic)) {
-        problems.push(v1::InspectProblem { text, path: String::new(), is_about_nic: true });
+    for nic in &spec.nics {
+        if let Err(problem) = check_nic(nic) {
+            let text = describe(problem);
+            problems.push(v1::InspectProblem { text, path: String::new(), is_about_nic: true });
+        }
     }
     problems
 }
@@ -99,133 +105,111 @@ pub fn host_problem(vmm: &Path) -> Result<(), HostProblem> {
     Ok(())
 }
 
-fn kernel_problem(spec: &Spec) -> Result<(), String> {
-    let Some(kernel) = &spec.kernel else { return firmware_problem(spec) };
-    let name = &spec.name;
-    let path = kernel.display();
-    let problem = |what: String| format!("VM {name}: kernel `{path}`: {what}");
-    let file = open_file(kernel).map_err(problem)?;
+fn check_boot(spec: &Spec) -> Result<(), VmProblem> {
+    let Some(path) = &spec.kernel else { return check_firmware(spec) };
+    check_kernel(path, spec).map_err(|problem| VmProblem::Kernel { path: path.clone(), problem })
+}
+
+fn check_kernel(path: &Path, spec: &Spec) -> Result<(), FileProblem> {
+    let file = open_file(path)?;
     let mut magic = [0; 4];
-    let unreadable = |error| problem(format!("cannot be read: {error}"));
-    file.read_exact_at(&mut magic, 0).map_err(unreadable)?;
+    file.read_exact_at(&mut magic, 0).map_err(FileProblem::Read)?;
     if magic != ELF_MAGIC {
         let has_magic = file.read_exact_at(&mut magic, LINUX_MAGIC_AT).is_ok();
         if !has_magic || magic != LINUX_MAGIC {
-            let remedy = "use a bzImage (vmlinuz), or an ELF image with a PVH entry point";
-            return Err(problem(format!("is not a kernel image; {remedy}")));
+            return Err(FileProblem::NotKernel);
         }
     }
-    fits_into_memory(&file, spec).map_err(problem)
+    fits_into_memory(&file, spec)
 }
 
-fn firmware_problem(spec: &Spec) -> Result<(), String> {
+fn check_firmware(spec: &Spec) -> Result<(), VmProblem> {
     // UEFI firmware is not checked here: the cluster learns from this node's capabilities whether it has OVMF.
     let is_uefi = spec.options.hardware.firmware == Firmware::Uefi;
     if is_uefi || BIOS_PATHS.iter().any(|path| Path::new(path).is_file()) {
         return Ok(());
     }
-    let remedy = "install the package `seabios`, or configure a kernel for the VM";
-    Err(format!(
-        "VM {}: cannot boot from disk: the firmware {} is missing on this node; {remedy}",
-        spec.name, BIOS_PATHS[0]
-    ))
+    Err(VmProblem::NoFirmware)
 }
 
-fn initrd_problem(spec: &Spec) -> Result<(), String> {
-    let Some(initrd) = &spec.initrd else { return Ok(()) };
-    let problem = |what: String| format!("VM {}: initrd `{}`: {what}", spec.name, initrd.display());
-    let file = open_file(initrd).map_err(problem)?;
-    fits_into_memory(&file, spec).map_err(problem)
+fn check_initrd(spec: &Spec) -> Result<(), VmProblem> {
+    let Some(path) = &spec.initrd else { return Ok(()) };
+    let of_initrd = |problem| VmProblem::Initrd { path: path.clone(), problem };
+    let file = open_file(path).map_err(of_initrd)?;
+    fits_into_memory(&file, spec).map_err(of_initrd)
 }
 
-fn fits_into_memory(file: &File, spec: &Spec) -> Result<(), String> {
-    let bytes = file.metadata().map_err(|error| error.to_string())?.len();
-    let mib = bytes >> 20;
+fn fits_into_memory(file: &File, spec: &Spec) -> Result<(), FileProblem> {
+    let bytes = file.metadata().map_err(FileProblem::Examine)?.len();
     let memory_mib = spec.memory_mib;
     if bytes > memory_mib << 20 {
-        Err(format!("is {mib} MiB and does not fit into {memory_mib} MiB of memory"))
-    } else {
-        Ok(())
+        return Err(FileProblem::ExceedsMemory { mib: bytes >> 20, memory_mib });
     }
+    Ok(())
 }
 
 /// Checks a NIC's bridge or tap. In sysfs, an interface that is a bridge has a subdirectory `bridge`.
-fn bridge_problem(spec: &Spec, nic: &NicSpec) -> Option<String> {
+fn check_nic(nic: &NicSpec) -> Result<(), VmProblem> {
     let NicSpec { bridge, options, .. } = nic;
     let interface = |name: &str| Path::new("/sys/class/net").join(name);
-    let problem = |what: String| Some(format!("VM {}: {what}", spec.name));
     let tap = &options.tap;
     if !tap.is_empty() {
-        let remedy =
-            format!("create it (`ip tuntap add {} mode tap`), or use another", shell_word(tap));
         let is_tap = interface(tap).join("tun_flags").exists();
-        return if is_tap {
-            None
-        } else {
-            problem(format!("this node has no tap device `{tap}`; {remedy}"))
-        };
+        return if is_tap { Ok(()) } else { Err(VmProblem::NoTap { tap: tap.clone() }) };
     }
     let bridge_files = interface(bridge).join("bridge");
     if !bridge_files.is_dir() {
-        let remedy =
-            format!("create it (`ip link add {} type bridge`), or use another", shell_word(bridge));
-        return problem(format!("this node has no bridge `{bridge}`; {remedy}"));
+        return Err(VmProblem::NoBridge { bridge: bridge.clone() });
     }
     let filters = std::fs::read_to_string(bridge_files.join("vlan_filtering"));
     if options.vlan > 0 && !filters.is_ok_and(|text| text.trim() == "1") {
-        let remedy =
-            format!("run `ip link set {} type bridge vlan_filtering 1`", shell_word(bridge));
-        return problem(format!(
-            "VLAN filtering is disabled on this node's bridge `{bridge}`; {remedy}"
-        ));
+        return Err(VmProblem::NoVlanFiltering { bridge: bridge.clone() });
     }
-    None
+    Ok(())
 }
 
-fn disk_problem(spec: &Spec, disk: &DiskSpec, keys: &Keys) -> Result<(), String> {
-    let name = &spec.name;
-    let path = disk.path.display();
-    let problem = |what: String| format!("VM {name}: disk `{path}`: {what}");
+fn check_disk(spec: &Spec, disk: &DiskSpec, keys: &Keys) -> Result<(), VmProblem> {
+    let of_disk = |problem| VmProblem::Disk { path: disk.path.clone(), problem };
     let is_device = std::fs::metadata(&disk.path).is_ok_and(|it| it.file_type().is_block_device());
     let file = if is_device { open_device(disk) } else { open_file(&disk.path) };
-    let mut file = file.map_err(problem)?;
+    let mut file = file.map_err(of_disk)?;
     if disk.format == DiskFormat::Qcow2 {
-        return Qcow2::open(file).map(drop).map_err(|error| problem(error.to_string()));
+        return Qcow2::open(file).map(drop).map_err(FileProblem::Qcow2).map_err(of_disk);
     }
     if !disk.read_only {
-        DiskLock::open(&disk.path, false, 0)
-            .map_err(|error| problem(format!("cannot be written: {error}")))?;
+        DiskLock::open(&disk.path, false, 0).map_err(FileProblem::Write).map_err(of_disk)?;
     }
-    let bytes = file.seek(SeekFrom::End(0)).map_err(|error| problem(error.to_string()))?;
-    keys.load(&disk.path).map_err(|error| format!("VM {name}: {error}"))?;
-    let codec = Codec::open(&disk.path, &file).map_err(|error| problem(error.to_string()))?;
-    let bytes = bytes.saturating_sub(codec.start());
-    bus_problem(disk.options.bus, &file, bytes).map_err(problem)?;
-    let sector = if spec.has_large_sectors(&disk.path) { LARGE_SECTOR_BYTES } else { SECTOR_BYTES };
-    if bytes == 0 || !bytes.is_multiple_of(sector) {
-        return Err(problem(format!(
-            "is {bytes} bytes; the size of a raw disk must be a non-zero multiple of {sector}"
-        )));
-    }
-    file.read_at(&mut [0; 1], 0).map_err(|error| problem(format!("cannot be read: {error}")))?;
+    let file_bytes = file.seek(SeekFrom::End(0)).map_err(FileProblem::Examine).map_err(of_disk)?;
+    keys.load(&disk.path).map_err(VmProblem::DiskKey)?;
+    check_raw_contents(spec, disk, &file, file_bytes).map_err(of_disk)?;
     if disk.read_only || is_device {
         return Ok(());
     }
     let dir = disk.path.parent().unwrap_or(Path::new("/"));
-    arbiter_problem(dir).map_err(problem)
+    storage::require_arbiter(dir).map_err(FileProblem::NoArbiter).map_err(of_disk)
 }
 
-/// Checks that a CD drive's file is an ISO image, and that an NVRAM disk has the right size.
-fn bus_problem(bus: DiskBus, file: &File, bytes: u64) -> Result<(), String> {
-    match bus {
-        DiskBus::Cdrom if !is_cd(file) => {
-            Err("is not an ISO image; unpack it if it is compressed, or attach it as a disk".into())
-        }
-        DiskBus::Nvram if bytes != NVRAM_BYTES => Err(format!(
-            "is {bytes} bytes, and an NVRAM disk has {NVRAM_BYTES}; leave it out, and the cluster creates one"
-        )),
-        _ => Ok(()),
+/// Checks the size and the contents of a raw disk. If it is encrypted, its key must be loaded.
+fn check_raw_contents(
+    spec: &Spec,
+    disk: &DiskSpec,
+    file: &File,
+    file_bytes: u64,
+) -> Result<(), FileProblem> {
+    let codec = Codec::open(&disk.path, file).map_err(FileProblem::Examine)?;
+    let bytes = file_bytes.saturating_sub(codec.start());
+    match disk.options.bus {
+        DiskBus::Cdrom if !is_cd(file) => return Err(FileProblem::NotIso),
+        DiskBus::Nvram if bytes != NVRAM_BYTES => return Err(FileProblem::NvramSize { bytes }),
+        _ => {}
     }
+    let sector_bytes =
+        if spec.has_large_sectors(&disk.path) { LARGE_SECTOR_BYTES } else { SECTOR_BYTES };
+    if bytes == 0 || !bytes.is_multiple_of(sector_bytes) {
+        return Err(FileProblem::RawSize { bytes, sector_bytes });
+    }
+    file.read_at(&mut [0; 1], 0).map_err(FileProblem::Read)?;
+    Ok(())
 }
 
 /// The directories whose entries name the same device on every host, and after every reboot.
@@ -233,33 +217,25 @@ const STABLE_DEVICE_DIRS: [&str; 2] = ["/dev/disk/by-id", "/dev/mapper"];
 
 /// Opens a SAN LUN. Its path must be the same on all nodes and, if the disk is writable, it must be a whole LUN that
 /// one node can reserve.
-fn open_device(disk: &DiskSpec) -> Result<File, String> {
+fn open_device(disk: &DiskSpec) -> Result<File, FileProblem> {
     if !STABLE_DEVICE_DIRS.iter().any(|names| disk.path.starts_with(names)) {
-        let remedy = "use its path in /dev/disk/by-id";
-        return Err(format!("is not a stable device name across hosts and reboots; {remedy}"));
+        return Err(FileProblem::UnstableDeviceName);
     }
-    let file = File::open(&disk.path).map_err(|error| format!("cannot be opened: {error}"))?;
+    let file = File::open(&disk.path).map_err(FileProblem::Open)?;
     if !disk.read_only {
-        DiskLock::check_lun(&file).map_err(|error| error.to_string())?;
+        DiskLock::check_lun(&file).map_err(FileProblem::Lun)?;
     }
     Ok(file)
 }
 
 /// Opens a regular file. Other kinds are refused, because opening a FIFO would block.
-fn open_file(path: &Path) -> Result<File, String> {
+fn open_file(path: &Path) -> Result<File, FileProblem> {
     let metadata = std::fs::metadata(path).map_err(|error| match error.kind() {
-        std::io::ErrorKind::NotFound => {
-            "does not exist; is its storage mounted on this node?".into()
-        }
-        _ => error.to_string(),
+        std::io::ErrorKind::NotFound => FileProblem::Missing,
+        _ => FileProblem::Examine(error),
     })?;
     if !metadata.is_file() {
-        return Err("is not a regular file".into());
+        return Err(FileProblem::NotRegular);
     }
-    DiskLock::open(path, true, 0).map_err(|error| format!("cannot be opened: {error}"))
-}
-
-/// Checks that this file system's locks can serve as a fence proof.
-fn arbiter_problem(path: &Path) -> Result<(), String> {
-    crate::storage::require_arbiter(path).map_err(|error| error.to_string())
+    DiskLock::open(path, true, 0).map_err(FileProblem::Open)
 }

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bellwether_claim::is_cephfs;
+use bellwether_claim::ownership::probe::ProbeError;
 use bellwether_member::write_atomic;
 use bellwether_proto::v1;
 use parking_lot::Mutex;
@@ -20,6 +21,18 @@ use self::mounts::Mount;
 
 const RESULTS_FILE: &str = "owner-fencing.json";
 const RESULTS_MAX: usize = 256;
+
+/// Why a storage has failed a probe.
+#[derive(Debug, thiserror::Error)]
+pub enum ProbeFailure {
+    #[error(transparent)]
+    Here(ProbeError),
+    /// The problem reported by the node that was to change the file's owner.
+    #[error("on another node, {0}")]
+    OnOtherNode(String),
+    #[error("it is not NFS")]
+    NotNfs,
+}
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Probed {
@@ -132,7 +145,11 @@ impl OwnerFencing {
 
     /// Stores a probe's outcome, if there is one, and returns the fencing method that now applies to the storage.
     /// Blocks.
-    pub fn record(&self, root: &Path, outcome: Option<Result<(), String>>) -> v1::StorageFencing {
+    pub fn record(
+        &self,
+        root: &Path,
+        outcome: Option<Result<(), ProbeFailure>>,
+    ) -> v1::StorageFencing {
         let real_path = root.canonicalize().unwrap_or_else(|_| root.to_owned());
         self.record_in(&mount_table(), root, &real_path, outcome)
     }
@@ -142,7 +159,7 @@ impl OwnerFencing {
         table: &str,
         root: &Path,
         real_path: &Path,
-        outcome: Option<Result<(), String>>,
+        outcome: Option<Result<(), ProbeFailure>>,
     ) -> v1::StorageFencing {
         if let (Some(outcome), Some(mount)) = (outcome, Mount::of(table, real_path)) {
             let _saving = self.saving.lock();
@@ -150,7 +167,8 @@ impl OwnerFencing {
             if results.len() >= RESULTS_MAX {
                 results.retain(|_, probed| probed.is_current(table));
             }
-            let (real_path, problem) = (real_path.to_owned(), outcome.err());
+            let real_path = real_path.to_owned();
+            let problem = outcome.err().map(|failure| failure.to_string());
             if results.len() < RESULTS_MAX || results.contains_key(root) {
                 results.insert(root.to_owned(), Probed { real_path, mount: mount.key, problem });
             }
@@ -201,8 +219,12 @@ mod tests {
         assert_eq!(method(&fencing, &kerberos, root), "untested");
         assert!(fencing.passed(&kerberos).is_empty());
 
-        let failed = fencing.record_in(TABLE, path, path, Some(Err("it accepted a write".into())));
-        assert_eq!((&*failed.method, &*failed.reason), ("locks", "it accepted a write"));
+        let failure = ProbeFailure::OnOtherNode("it was refused".into());
+        let failed = fencing.record_in(TABLE, path, path, Some(Err(failure)));
+        assert_eq!(
+            (&*failed.method, &*failed.reason),
+            ("locks", "on another node, it was refused")
+        );
         assert!(fencing.passed(TABLE).is_empty());
     }
 

@@ -63,6 +63,9 @@ fn build(workspace: &Path, target: &str, output: &Path) -> Result<(), Box<dyn Er
     }
 }
 
-fn path_in(variable: &str) -> Result<PathBuf, String> {
-    env::var_os(variable).map(PathBuf::from).ok_or_else(|| format!("cargo did not set {variable}"))
+fn path_in(variable: &str) -> Result<PathBuf, Box<dyn Error>> {
+    match env::var_os(variable) {
+        Some(path) => Ok(path.into()),
+        None => Err(format!("cargo did not set {variable}").into()),
+    }
 }

@@ -20,9 +20,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bellwether_statefile::{
-    AlignedBuf, CHUNK_PAGES, CHUNK_SIZE, ChunkEntry, ChunkPlace, ChunkTable, Differences, Identity,
-    Known, Layout, PAGE_SIZE, PageVersion, Rounds, Segment, SegmentRef, SegmentTable, SparsePages,
-    StateFile, StateFileError, StateKey, TailFile, chunk,
+    AlignedBuf, CHUNK_PAGES, CHUNK_SIZE, ChunkEntry, ChunkFailure, ChunkPlace, ChunkTable,
+    Differences, Identity, Known, Layout, PAGE_SIZE, PageVersion, Rounds, Segment, SegmentRef,
+    SegmentTable, SparsePages, StateFile, StateFileError, StateKey, TailFile, chunk,
 };
 use parking_lot::Mutex;
 
@@ -39,6 +39,17 @@ use crate::workers::{self, Caller};
 const PAGE: usize = PAGE_SIZE as usize;
 /// Number of prefetch threads. While some wait for the storage, the others compute checksums.
 const THREADS: usize = 4;
+
+/// Why the prefetch has skipped a piece.
+#[derive(Debug, thiserror::Error)]
+enum PieceError {
+    #[error(transparent)]
+    ReadChunks(#[from] ChunkFailure),
+    #[error(transparent)]
+    ReadSegment(#[from] StateFileError),
+    #[error(transparent)]
+    Place(#[from] RamError),
+}
 
 /// A prefetch error.
 #[derive(Debug, thiserror::Error)]
@@ -168,7 +179,7 @@ impl Ahead {
                 match loaded {
                     Ok(bytes) => done.bytes += bytes,
                     Err(error) => {
-                        tracing::debug!(error, "prefetch skipped a piece");
+                        tracing::debug!(%error, "prefetch skipped a piece");
                         done.left_out += 1;
                     }
                 }
@@ -194,14 +205,13 @@ impl Ahead {
         }
     }
 
-    fn load_one(&self, piece: &Piece, buffer: &mut AlignedBuf) -> Result<u64, String> {
-        let text = |error: &dyn std::fmt::Display| error.to_string();
+    fn load_one(&self, piece: &Piece, buffer: &mut AlignedBuf) -> Result<u64, PieceError> {
         if self.has(piece) {
             return Ok(0);
         }
         match piece {
             Piece::Chunks { first, entries } => {
-                self.file.read_chunks(*first, entries, buffer).map_err(|e| text(&e))?;
+                self.file.read_chunks(*first, entries, buffer)?;
                 // Allocate the huge page before locking `placed`, because the allocation takes longer than copying the
                 // data. It does not change the memory's contents, so it needs no lock.
                 if let Some(place) = self.file.layout().place(*first) {
@@ -210,13 +220,13 @@ impl Ahead {
                 let mut placed = self.placed.lock();
                 let bytes = buffer.as_slice().chunks(CHUNK_SIZE as usize);
                 for ((chunk, entry), bytes) in (*first..).zip(entries).zip(bytes) {
-                    self.place_chunk(&mut placed, chunk, entry, bytes).map_err(|e| text(&e))?;
+                    self.place_chunk(&mut placed, chunk, entry, bytes)?;
                 }
                 Ok(entries.iter().map(|entry| entry.page_count() * PAGE_SIZE).sum())
             }
             Piece::Segment(at) => {
-                let (segment, data) = self.file.read_segment(at, buffer).map_err(|e| text(&e))?;
-                self.place_segment(&mut self.placed.lock(), segment, data).map_err(|e| text(&e))?;
+                let (segment, data) = self.file.read_segment(at, buffer)?;
+                self.place_segment(&mut self.placed.lock(), segment, data)?;
                 Ok(data.len() as u64)
             }
         }

@@ -177,7 +177,7 @@ fn grow_descriptor_table() {
 fn exit_path(socket: Option<&Path>, given: Option<PathBuf>) -> Result<Option<PathBuf>> {
     let beside = socket.and_then(Path::parent).map(|directory| directory.join("exit.json"));
     match given {
-        Some(path) => Ok(Some(absolute(&path.to_string_lossy()).map_err(anyhow::Error::msg)?)),
+        Some(path) => Ok(Some(absolute(&path.to_string_lossy())?)),
         None => Ok(beside),
     }
 }

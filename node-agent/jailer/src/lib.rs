@@ -47,6 +47,13 @@ pub struct Plan {
     pub limits_log: bool,
 }
 
+/// A jailer's reply to its [`Plan`].
+#[derive(Serialize, Deserialize)]
+enum Report {
+    Started { pid: u32 },
+    Failed { reason: String },
+}
+
 pub struct Spawned {
     /// The jailer's process. It exits with its child's status.
     pub jailer: Child,
@@ -68,15 +75,13 @@ pub fn spawn(
     pass_socket(&mut command, theirs);
     let mut jailer = command.spawn()?;
     drop(command);
-    let reply = wire::send(&ours, plan, &[])
-        .and_then(|()| wire::receive::<Result<u32, String>>(&ours))
-        .map_err(|error| format!("the jailer did not start: {error}"));
-    match reply.and_then(|(started, _)| started) {
-        Ok(pid) => Ok(Spawned { jailer, pid }),
-        Err(reason) => {
-            jailer.kill()?;
-            jailer.wait()?;
-            Err(io::Error::other(reason))
-        }
-    }
+    let reply = wire::send(&ours, plan, &[]).and_then(|()| wire::receive::<Report>(&ours));
+    let reason = match reply {
+        Ok((Report::Started { pid }, _)) => return Ok(Spawned { jailer, pid }),
+        Ok((Report::Failed { reason }, _)) => reason,
+        Err(error) => format!("the jailer did not start: {error}"),
+    };
+    jailer.kill()?;
+    jailer.wait()?;
+    Err(io::Error::other(reason))
 }

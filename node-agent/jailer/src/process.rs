@@ -19,9 +19,9 @@ use bellwether_tap::TapService;
 use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, getpid, kill_process, setsid};
 
-use crate::Plan;
 use crate::log::Copier;
 use crate::tpm::{self, TpmService};
+use crate::{Plan, Report};
 
 /// A jailed process's uid is this base plus its jailer's PID, so it is unique on the host. systemd leaves this range of
 /// uids unassigned.
@@ -36,7 +36,8 @@ pub fn main() -> ! {
     });
     let ended = agent.and_then(|agent| match std::env::var_os(tpm::VARIABLE) {
         Some(_) => tpm::become_swtpm(agent).map(|()| ExitStatus::default()),
-        None => run(&agent).inspect_err(|error| report(&agent, Err(error))),
+        None => run(&agent)
+            .inspect_err(|error| report(&agent, &Report::Failed { reason: error.to_string() })),
     });
     // No destructor runs: the kernel releases the locks, as it does for a VMM that is killed.
     match ended {
@@ -79,7 +80,7 @@ fn run(agent: &UnixStream) -> io::Result<ExitStatus> {
         };
         let admitted = added.and_then(|()| Confinement { uid, host_pid, is_runner }.send(&ours));
         match admitted {
-            Ok(()) => report(agent, Ok(host_pid)),
+            Ok(()) => report(agent, &Report::Started { pid: host_pid }),
             Err(error) => {
                 *failure.lock() = Some(error);
                 if let Some(pid) = Pid::from_raw(host_pid.cast_signed()) {
@@ -114,8 +115,8 @@ fn server(plan: &Plan, is_runner: bool) -> io::Result<Server> {
     Ok(server.with(Service::Keys, Arc::new(KeyService::new(&plan.state_key)?)))
 }
 
-fn report(agent: &UnixStream, started: Result<u32, &io::Error>) {
-    let _the_next_agent_adopts_it = wire::send(agent, &started.map_err(ToString::to_string), &[]);
+fn report(agent: &UnixStream, report: &Report) {
+    let _the_next_agent_adopts_it = wire::send(agent, report, &[]);
 }
 
 fn exit_like(status: ExitStatus) -> ! {

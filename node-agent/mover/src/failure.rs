@@ -24,7 +24,7 @@ pub fn no_thread(error: std::io::Error) -> Failure {
 
 /// A failpoint, at which a test can pause or kill the mover, or make its job fail.
 pub fn pass(point: &str) -> Result<()> {
-    Ok(bellwether_failpoint::hit_error(point).map_err(Status::internal)?)
+    Ok(bellwether_failpoint::hit_error(point).map_err(|injected| Status::internal(injected.0))?)
 }
 
 /// The status for an error of a file on a storage.

@@ -91,7 +91,9 @@ async fn feed(socket: &str, readers: &Readers<'_>, link: &Link) -> Result<()> {
 
 async fn pass(failpoint: Option<&str>) -> Result<()> {
     let Some(name) = failpoint else { return Ok(()) };
-    Ok(bellwether_failpoint::hold_error(name).await.map_err(Status::internal)?)
+    Ok(bellwether_failpoint::hold_error(name)
+        .await
+        .map_err(|injected| Status::internal(injected.0))?)
 }
 
 fn reader_of(readers: &Readers, path: &str) -> Result<Arc<Reader>> {

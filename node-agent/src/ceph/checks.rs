@@ -1,6 +1,7 @@
 //! Checks that Ceph is set up for fencing: this node may evict clients, and Ceph's settings keep an evicted client out.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 
 use serde::Deserialize;
 
@@ -10,8 +11,7 @@ use super::command::{CephCommand, CommandError};
 const NOBODY: &str = "127.0.0.1:0/1";
 /// The Ceph settings that must be on. Without them an MDS frees an evicted client's locks, but still lets its writes
 /// through.
-pub const REQUIRED: [&str; 2] =
-    ["mds_session_blocklist_on_timeout", "mds_session_blocklist_on_evict"];
+const REQUIRED: [&str; 2] = ["mds_session_blocklist_on_timeout", "mds_session_blocklist_on_evict"];
 const EXPIRY: &str = "mon_osd_blocklist_default_expire";
 /// The minimum acceptable lifetime of a blocklist entry: one day.
 const EXPIRY_MIN_S: f64 = 86_400.0;
@@ -46,6 +46,19 @@ pub enum CheckError {
         bytes >> 30
     )]
     SmallFiles { file_system: String, bytes: u64 },
+    #[error(
+        "`{}` is mounted with ceph-fuse, whose settings cannot be checked; make sure that \
+         `fuse_disable_pagecache` is true, or use the kernel's client",
+        path.display()
+    )]
+    FuseClient { path: PathBuf },
+    #[error(
+        "`{}` is in a second Ceph cluster, whose clients are not evicted and whose settings cannot be \
+         checked; make sure that {} are on there",
+        path.display(),
+        REQUIRED.join(" and ")
+    )]
+    SecondCluster { path: PathBuf },
 }
 
 #[derive(Deserialize)]

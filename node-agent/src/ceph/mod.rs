@@ -25,6 +25,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 use tonic::{Request, Response, Status};
 
+use self::checks::CheckError;
 use self::command::CephCommand;
 use self::managed::Managed;
 use self::probe::Probe;
@@ -100,7 +101,7 @@ struct Known {
     /// The Ceph client of each storage on CephFS. If a mount stops answering, its last known client is kept.
     clients: Vec<(PathBuf, Client)>,
     /// The last result of [`checks::can_evict`].
-    can_evict: Option<(Instant, Result<(), String>)>,
+    can_evict: Option<(Instant, Result<(), Arc<CheckError>>)>,
 }
 
 impl Known {
@@ -134,27 +135,18 @@ impl Known {
     }
 
     /// Fails if a storage is mounted with ceph-fuse, whose settings cannot be checked in the mount table.
-    fn check_client_kinds(&self) -> Result<(), String> {
+    fn check_client_kinds(&self) -> Result<(), CheckError> {
         let Some((path, _)) = self.clients.iter().find(|(_, client)| client.is_fuse) else {
             return Ok(());
         };
-        Err(format!(
-            "`{}` is mounted with ceph-fuse, whose settings cannot be checked; make sure that \
-             `fuse_disable_pagecache` is true, or use the kernel's client",
-            path.display()
-        ))
+        Err(CheckError::FuseClient { path: path.clone() })
     }
 
     /// Fails if a storage is in another Ceph cluster than the first, because no check reaches that cluster.
-    fn check_one_cluster(&self) -> Result<(), String> {
+    fn check_one_cluster(&self) -> Result<(), CheckError> {
         for (path, client) in &self.clients {
             if self.fsid() != Some(client.fsid.as_str()) {
-                return Err(format!(
-                    "`{}` is in a second Ceph cluster, whose clients are not evicted and whose settings cannot be \
-                     checked; make sure that {} are on there",
-                    path.display(),
-                    checks::REQUIRED.join(" and ")
-                ));
+                return Err(CheckError::SecondCluster { path: path.clone() });
             }
         }
         Ok(())
@@ -166,7 +158,7 @@ impl Known {
                 ("locks", "the first storage on CephFS is in another Ceph cluster".to_owned())
             }
             None => ("locks", "the permission to evict has not been checked yet".to_owned()),
-            Some((_, Err(why))) => ("locks", why.clone()),
+            Some((_, Err(why))) => ("locks", why.to_string()),
             Some((_, Ok(()))) => ("eviction", format!("CephFS, mounted as client {}", client.id)),
         };
         v1::StorageFencing { path: path.display().to_string(), method: method.to_owned(), reason }
@@ -270,8 +262,9 @@ impl Ceph {
                     // This node is the administrator of managed Ceph.
                     self.known.lock().can_evict = Some((Instant::now(), Ok(())));
                 } else if last.is_none_or(|(at, result)| result.is_err() && at.elapsed() >= RECHECK)
-                    && let Err(reason) = self.check_eviction(&fsid).await
+                    && let Err(error) = self.check_eviction(&fsid).await
                 {
+                    let reason = error.to_string();
                     tracing::warn!(reason, "this node cannot evict Ceph clients");
                 }
             } else {
@@ -311,9 +304,8 @@ impl Ceph {
         problems
     }
 
-    async fn check_eviction(&self, fsid: &str) -> Result<(), String> {
-        let result =
-            checks::can_evict(&self.command(), fsid).await.map_err(|error| error.to_string());
+    async fn check_eviction(&self, fsid: &str) -> Result<(), Arc<CheckError>> {
+        let result = checks::can_evict(&self.command(), fsid).await.map_err(Arc::new);
         self.known.lock().can_evict = Some((Instant::now(), result.clone()));
         result
     }
@@ -339,7 +331,7 @@ impl Ceph {
             } else {
                 self.known.lock().check_client_kinds()
             };
-            checked.map_err(|why| ("warning", why))
+            checked.map_err(|why| ("warning", why.to_string()))
         } else {
             Err(("failed", problems.join("; ")))
         };
@@ -348,19 +340,19 @@ impl Ceph {
         let verdict = if is_default || eviction.is_ok() { "failed" } else { "warning" };
         let blocklist = match checks::blocklists(&self.command()).await {
             Ok(()) => {
-                let lasts =
-                    checks::blocklist_lasts(&self.command()).await.map_err(|why| why.to_string());
-                lasts.and(self.known.lock().check_one_cluster()).map_err(|why| ("warning", why))
+                let lasts = checks::blocklist_lasts(&self.command()).await;
+                let checked = lasts.and(self.known.lock().check_one_cluster());
+                checked.map_err(|why| ("warning", why.to_string()))
             }
             Err(why) => Err((verdict, why.to_string())),
         };
         let sizes = checks::allows_large_files(&self.command())
             .await
             .map_err(|why| ("warning", why.to_string()));
-        let failed = |why| (verdict, why);
+        let eviction = eviction.map_err(|why| (verdict, why.to_string()));
         vec![
             finding("ceph-mount", mounts, "the mount options are safe"),
-            finding("eviction", eviction.map_err(failed), "this node may evict Ceph clients"),
+            finding("eviction", eviction, "this node may evict Ceph clients"),
             finding("blocklist", blocklist, "Ceph blocklists every client that it evicts"),
             finding("file-size", sizes, "files can be larger than 1 TiB"),
         ]
@@ -423,9 +415,9 @@ mod tests {
             clients: vec![("/a".into(), client("a")), ("/b".into(), client("a"))],
             can_evict: None,
         };
-        assert_eq!(known.check_one_cluster(), Ok(()));
+        known.check_one_cluster().unwrap();
         known.clients[1].1 = client("b");
-        let warning = known.check_one_cluster().unwrap_err();
+        let warning = known.check_one_cluster().unwrap_err().to_string();
         assert!(warning.starts_with("`/b` is in a second Ceph cluster"), "{warning}");
     }
 }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bellwether_claim::ownership::probe::{self, Probe};
+use bellwether_claim::ownership::probe::{self, Probe, ProbeError};
 use bellwether_proto::v1;
 use parking_lot::Mutex;
 use tonic::Status;
@@ -13,7 +13,7 @@ use uuid::Uuid;
 
 use super::{AgentService, blocking};
 use crate::files::FilesService;
-use crate::owner_fencing::OwnerFencing;
+use crate::owner_fencing::{OwnerFencing, ProbeFailure};
 
 /// A probe that the leader has not ended within this time is abandoned.
 const HOLD_MAX: Duration = Duration::from_secs(30);
@@ -25,7 +25,7 @@ pub(super) type Probes = Arc<Mutex<HashMap<(PathBuf, Uuid), Begun>>>;
 #[derive(Debug)]
 pub(super) enum Begun {
     Holding(Probe),
-    Failed(String),
+    Failed(ProbeError),
     NotNfs,
 }
 
@@ -55,11 +55,12 @@ impl AgentService {
         }
         let (root, id) = key.clone();
         let begin = move || {
-            let begun = OwnerFencing::needs_probe(&root).then(|| Probe::begin(&root, id));
-            Ok(match begun {
-                Some(Ok(probe)) => Begun::Holding(probe),
-                Some(Err(error)) => Begun::Failed(error.to_string()),
-                None => Begun::NotNfs,
+            if !OwnerFencing::needs_probe(&root) {
+                return Ok(Begun::NotNfs);
+            }
+            Ok(match Probe::begin(&root, id) {
+                Ok(probe) => Begun::Holding(probe),
+                Err(error) => Begun::Failed(error),
             })
         };
         let begun = blocking(&key.0.display().to_string(), begin).await?;
@@ -101,11 +102,11 @@ impl AgentService {
         let end = move || {
             let outcome = changed.map(|changed| match begun {
                 Begun::Holding(probe) if changed.problem.is_empty() => {
-                    probe.end().map_err(|error| error.to_string())
+                    probe.end().map_err(ProbeFailure::Here)
                 }
-                Begun::Holding(_) => Err(format!("on another node, {}", changed.problem)),
-                Begun::Failed(problem) => Err(problem),
-                Begun::NotNfs => Err("it is not NFS".to_owned()),
+                Begun::Holding(_) => Err(ProbeFailure::OnOtherNode(changed.problem)),
+                Begun::Failed(error) => Err(ProbeFailure::Here(error)),
+                Begun::NotNfs => Err(ProbeFailure::NotNfs),
             });
             Ok(registry.node().owner_fencing.record(&root, outcome))
         };

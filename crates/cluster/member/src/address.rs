@@ -9,7 +9,7 @@ use std::str::FromStr;
 use bellwether_types::NodeId;
 use bellwether_types::text::{excerpt, shell_word};
 
-use crate::config::address_problem;
+use crate::config::{InvalidName, UnreachableAddress, check_address};
 use crate::{
     KnownController, MemberConfig, MemberError, MemberRole, Ports, check_name, check_place,
 };
@@ -22,21 +22,30 @@ pub struct ControllerAddress {
     pub api_port: Option<u16>,
 }
 
-impl FromStr for ControllerAddress {
-    type Err = String;
+/// Why a text is not a [`ControllerAddress`].
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum AddressError {
+    #[error("`{}` is not NAME=IP or NAME=IP:PORT", excerpt(.text))]
+    Malformed { text: String },
+    #[error(transparent)]
+    Name(#[from] InvalidName),
+    #[error(transparent)]
+    Unreachable(#[from] UnreachableAddress),
+}
 
-    fn from_str(text: &str) -> Result<Self, String> {
-        let bad = || format!("`{}` is not NAME=IP or NAME=IP:PORT", excerpt(text));
+impl FromStr for ControllerAddress {
+    type Err = AddressError;
+
+    fn from_str(text: &str) -> Result<Self, AddressError> {
+        let bad = || AddressError::Malformed { text: text.to_owned() };
         let (name, place) = text.split_once('=').ok_or_else(bad)?;
-        check_name(name).map_err(|error| error.to_string())?;
+        check_name(name)?;
         let (address, api_port) = match place.parse::<SocketAddr>() {
             Ok(socket) if socket.port() != 0 => (socket.ip(), Some(socket.port())),
             _ => (place.parse().map_err(|_| bad())?, None),
         };
-        match address_problem(address) {
-            Some(problem) => Err(problem),
-            None => Ok(Self { name: name.to_owned(), address, api_port }),
-        }
+        check_address(address)?;
+        Ok(Self { name: name.to_owned(), address, api_port })
     }
 }
 

@@ -166,7 +166,10 @@ impl MemberConfig {
         if self.controllers.is_empty() {
             return Some("controllers is empty, so this member could not find its cluster".into());
         }
-        address_problem(self.address).or_else(|| self.ports.problem())
+        match check_address(self.address) {
+            Ok(()) => self.ports.problem(),
+            Err(error) => Some(error.to_string()),
+        }
     }
 }
 
@@ -222,19 +225,24 @@ pub fn check_name(name: &str) -> Result<(), InvalidName> {
     }
 }
 
+/// An unspecified or multicast address.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("other hosts cannot reach the address {0}; give this host's own IP address")]
+pub struct UnreachableAddress(IpAddr);
+
 /// Refuses an unspecified or multicast address, at which other hosts could not reach this one.
-pub(crate) fn address_problem(address: IpAddr) -> Option<String> {
-    if !address.is_unspecified() && !address.is_multicast() {
-        return None;
+pub(crate) fn check_address(address: IpAddr) -> Result<(), UnreachableAddress> {
+    if address.is_unspecified() || address.is_multicast() {
+        return Err(UnreachableAddress(address));
     }
-    Some(format!("other hosts cannot reach the address {address}; give this host's own IP address"))
+    Ok(())
 }
 
 /// Checks this host's name, address and ports, before anything is created.
 pub fn check_place(name: &str, address: IpAddr, ports: &Ports) -> Result<(), MemberError> {
     check_name(name)?;
-    let problem = address_problem(address).or_else(|| ports.problem());
-    match problem.or_else(|| missing_here(address)) {
+    check_address(address).map_err(|error| MemberError::Refused(error.to_string()))?;
+    match ports.problem().or_else(|| missing_here(address)) {
         Some(reason) => Err(MemberError::Refused(reason)),
         None => Ok(()),
     }

@@ -43,7 +43,7 @@ pub enum MemberError {
     #[error("the controller at {endpoint} received the request but did not reply: {reason}")]
     OutcomeUnknown { endpoint: SocketAddr, reason: String },
     #[error("the reply from the controller at {endpoint} is invalid: {reason}")]
-    BadReply { endpoint: SocketAddr, reason: String },
+    BadReply { endpoint: SocketAddr, reason: Box<JoinReplyError> },
     #[error("cannot {what}: {source}")]
     Pki { what: &'static str, source: Box<dyn std::error::Error + Send + Sync> },
     #[error("cannot {what}: {reason}")]
@@ -52,6 +52,27 @@ pub enum MemberError {
 
 fn list(attempts: &[(SocketAddr, String)]) -> String {
     attempts.iter().map(|(endpoint, reason)| format!("\n  {endpoint}: {reason}")).collect()
+}
+
+/// Why a controller's reply to a join cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum JoinReplyError {
+    #[error("it lacks the CA's key")]
+    NoCaKey,
+    #[error("it carries the CA's key, which is not for agents")]
+    CaKeyForAgent,
+    #[error(transparent)]
+    TrustedCas(#[from] bellwether_pki::CaError),
+    #[error(transparent)]
+    IdentityFiles(#[from] bellwether_pki::FilesError),
+    #[error("its certificate belongs to {} with number {}", .0, .0.id)]
+    OtherIdentity(bellwether_pki::Identity),
+    #[error("`{0}` is not a valid cluster ID")]
+    InvalidClusterId(String),
+    #[error(transparent)]
+    InvalidController(#[from] bellwether_proto::ConvertError),
+    #[error("{0}")]
+    InvalidConfig(String),
 }
 
 impl MemberError {

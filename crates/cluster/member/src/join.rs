@@ -30,7 +30,9 @@ use crate::config::check_place;
 use crate::files::{StagedDir, check_data_dir_free};
 use crate::init::absolute;
 use crate::join_key::JoinKey;
-use crate::{CallFailure, KnownController, MemberConfig, MemberError, MemberRole, Ports};
+use crate::{
+    CallFailure, JoinReplyError, KnownController, MemberConfig, MemberError, MemberRole, Ports,
+};
 
 /// How long one controller may take to answer. A join is committed to the replicated log, and an election may be under
 /// way, so this allows time for several elections.
@@ -106,7 +108,7 @@ async fn join_with_key(
     let request = v1::JoinRequest { host_secret, ..request(token, key, options) };
     let (endpoint, reply) = ask_in_turn(token, key, &request).await?;
     let config = accept(staged.path(), token, key, options, reply)
-        .map_err(|reason| MemberError::BadReply { endpoint, reason })?;
+        .map_err(|reason| MemberError::BadReply { endpoint, reason: Box::new(reason) })?;
     config.save(staged.path())?;
     staged.publish()?;
     Ok(config)
@@ -213,43 +215,40 @@ fn accept(
     key: &KeyAndCsr,
     options: &JoinOptions,
     reply: v1::JoinReply,
-) -> Result<MemberConfig, String> {
+) -> Result<MemberConfig, JoinReplyError> {
     let ca_key = match (options.role, reply.ca_key.is_empty()) {
         (MemberRole::Controller, false) => Some(reply.ca_key.as_str()),
         (MemberRole::Agent, true) => None,
-        (MemberRole::Controller, true) => return Err("it lacks the CA's key".into()),
+        (MemberRole::Controller, true) => return Err(JoinReplyError::NoCaKey),
         // Refuse the CA's key: storing it on agents would let every host issue certificates.
-        (MemberRole::Agent, false) => {
-            return Err("it carries the CA's key, which is not for agents".into());
-        }
+        (MemberRole::Agent, false) => return Err(JoinReplyError::CaKeyForAgent),
     };
     let (certificate, key) = (&reply.certificate, key.key_pem());
     let files = match reply.trusted_cas.as_str() {
         "" => IdentityFiles::from_pem(&reply.ca_certificate, certificate, &key, ca_key),
         both => {
-            let trusted = TrustedCas::from_pem(both).map_err(|error| error.to_string())?;
+            let trusted = TrustedCas::from_pem(both)?;
             IdentityFiles::from_trusted(&trusted, certificate, &key)
         }
-    };
-    let files = files.map_err(|error| error.to_string())?;
-    files.require_pin(token.ca_pin).map_err(|error| error.to_string())?;
+    }?;
+    files.require_pin(token.ca_pin)?;
     let config = config_of(options, &reply)?;
     let given = files.identity();
     let expected = (Role::from(options.role), config.id.0, config.cluster_id);
     if (given.role, given.id, given.cluster) != expected || given.name != options.name {
-        return Err(format!("its certificate belongs to {given} with number {}", given.id));
+        return Err(JoinReplyError::OtherIdentity(given.clone()));
     }
-    files.save(dir).map_err(|error| error.to_string())?;
+    files.save(dir)?;
     Ok(config)
 }
 
-fn config_of(options: &JoinOptions, reply: &v1::JoinReply) -> Result<MemberConfig, String> {
+fn config_of(options: &JoinOptions, reply: &v1::JoinReply) -> Result<MemberConfig, JoinReplyError> {
     let known = reply.controllers.iter().cloned().map(KnownController::try_from);
     let config = MemberConfig {
         cluster_id: reply
             .cluster_id
             .parse()
-            .map_err(|_| format!("`{}` is not a valid cluster ID", reply.cluster_id))?,
+            .map_err(|_| JoinReplyError::InvalidClusterId(reply.cluster_id.clone()))?,
         cluster_name: reply.cluster_name.clone(),
         id: NodeId(reply.id),
         name: options.name.clone(),
@@ -258,10 +257,10 @@ fn config_of(options: &JoinOptions, reply: &v1::JoinReply) -> Result<MemberConfi
         storage: PathBuf::from(&reply.storage),
         bootstrap: false,
         ports: options.ports,
-        controllers: known.collect::<Result<_, _>>().map_err(|error| error.to_string())?,
+        controllers: known.collect::<Result<_, _>>()?,
     };
     match config.problem() {
-        Some(reason) => Err(reason),
+        Some(reason) => Err(JoinReplyError::InvalidConfig(reason)),
         None => Ok(config),
     }
 }

@@ -32,13 +32,14 @@ mod storage;
 pub mod support;
 mod wire;
 
-pub use address::ControllerAddress;
+pub use address::{AddressError, ControllerAddress};
 pub use bellwether_types::{MemberRole, Ports};
 pub use call::{CallFailure, LEADER_WAIT_MAX, not_started, reason_of};
 pub use config::{
-    InvalidName, KnownController, MEMBER_FILE, MemberConfig, check_name, check_place, open_member,
+    InvalidName, KnownController, MEMBER_FILE, MemberConfig, UnreachableAddress, check_name,
+    check_place, open_member,
 };
-pub use error::MemberError;
+pub use error::{JoinReplyError, MemberError};
 pub use files::{check_data_dir_free, create_private_dir, write_atomic};
 pub use host_token::{CephOffer, HostToken, TOKEN_LEN_MAX};
 pub use init::{

@@ -46,13 +46,13 @@ pub fn upload_from(
     frames: impl IntoIterator<Item = Frame>,
     report: Report,
 ) -> Result<()> {
-    let invalid = |problem: String| {
+    let invalid = |problem: InvalidUpload| {
         VolumeError::Invalid(format!("the upload of `{}` {problem}", target.path().display()))
     };
     let reached = |bytes| report(Progress { bytes, total_bytes });
     let mut bytes = offset.unwrap_or(0);
     if bytes > total_bytes {
-        return Err(invalid(format!("begins at offset {bytes}, behind its {total_bytes} bytes")));
+        return Err(invalid(InvalidUpload::BeginsBehindEnd { offset: bytes, total_bytes }));
     }
     writing_to(target.storage(), || {
         let mut part = match offset {
@@ -78,9 +78,8 @@ pub fn upload_from(
             }
         }
         part.iter_mut().for_each(Part::interrupt);
-        Err(interruption.unwrap_or_else(|| {
-            invalid(format!("was interrupted after {bytes} of {total_bytes} bytes; start it again"))
-        }))
+        Err(interruption
+            .unwrap_or_else(|| invalid(InvalidUpload::Interrupted { bytes, total_bytes })))
     })
 }
 
@@ -113,25 +112,48 @@ fn resume(
     }
 }
 
+/// A mistake in an upload. Each text continues "the upload of FILE".
+#[derive(Debug, thiserror::Error)]
+enum InvalidUpload {
+    #[error("begins at offset {offset}, behind its {total_bytes} bytes")]
+    BeginsBehindEnd { offset: u64, total_bytes: u64 },
+    #[error("changes its size from {from} to {to} bytes")]
+    Resized { from: u64, to: u64 },
+    #[error("has data in its last frame")]
+    DataInLastFrame,
+    #[error("has a frame of {bytes} bytes; the limit is {FRAME_BYTES_MAX}")]
+    LargeFrame { bytes: u64 },
+    #[error("is out of order: a frame at offset {offset} follows byte {reached}")]
+    OutOfOrder { offset: u64, reached: u64 },
+    #[error("has a frame at offset {offset} that exceeds its {total_bytes} bytes")]
+    FrameBehindEnd { offset: u64, total_bytes: u64 },
+    #[error("was interrupted after {bytes} of {total_bytes} bytes; start it again")]
+    Interrupted { bytes: u64, total_bytes: u64 },
+}
+
 /// Validates a frame, and returns the offset at which it ends.
-fn check_frame(frame: &Frame, reached: u64, total_bytes: u64) -> std::result::Result<u64, String> {
+fn check_frame(
+    frame: &Frame,
+    reached: u64,
+    total_bytes: u64,
+) -> std::result::Result<u64, InvalidUpload> {
     let (offset, bytes) = (frame.offset, frame.data.len() as u64);
     if ![0, total_bytes].contains(&frame.total_bytes) {
-        return Err(format!("changes its size from {total_bytes} to {} bytes", frame.total_bytes));
+        return Err(InvalidUpload::Resized { from: total_bytes, to: frame.total_bytes });
     }
     if frame.last {
-        return (bytes == 0).then_some(total_bytes).ok_or("has data in its last frame".into());
+        return if bytes == 0 { Ok(total_bytes) } else { Err(InvalidUpload::DataInLastFrame) };
     }
     if bytes > FRAME_BYTES_MAX {
-        return Err(format!("has a frame of {bytes} bytes; the limit is {FRAME_BYTES_MAX}"));
+        return Err(InvalidUpload::LargeFrame { bytes });
     }
     if offset < reached {
-        return Err(format!("is out of order: a frame at offset {offset} follows byte {reached}"));
+        return Err(InvalidUpload::OutOfOrder { offset, reached });
     }
-    let end = offset.checked_add(bytes).filter(|end| *end <= total_bytes);
-    end.ok_or_else(|| {
-        format!("has a frame at offset {offset} that exceeds its {total_bytes} bytes")
-    })
+    match offset.checked_add(bytes) {
+        Some(end) if end <= total_bytes => Ok(end),
+        _ => Err(InvalidUpload::FrameBehindEnd { offset, total_bytes }),
+    }
 }
 
 /// Reads a file or block device under a lock that keeps VMs from writing it. Zeros are left out.

@@ -54,5 +54,5 @@ pub fn invalid(problem: impl std::fmt::Display) -> Error {
 
 /// A failpoint, at which a test can hold or kill the process, or fail the job.
 pub fn pass(point: &str) -> Result<()> {
-    bellwether_failpoint::hit_error(point).map_err(Error::Refused)
+    bellwether_failpoint::hit_error(point).map_err(|injected| Error::Refused(injected.0))
 }

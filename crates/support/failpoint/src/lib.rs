@@ -7,7 +7,7 @@
 //! BELLWETHER_FAILPOINTS='name=action;name2=action2'
 //! action: kill          SIGKILL to this process
 //!         hold:DIR      writes DIR/<name>.reached (this process's id), waits for DIR/<name>.go
-//!         error:TEXT    failpoint_error! returns Err(TEXT)
+//!         error:TEXT    failpoint_error! fails with TEXT
 //!         …@N           only at the Nth time that the process passes the failpoint (1 is the first)
 //! ```
 //!
@@ -18,7 +18,7 @@
 //! BELLWETHER_FAILPOINTS='dir:DIR'         at each failpoint, in this order:
 //!   DIR/<name>.hold exists                writes DIR/<name>.reached, waits until it is gone
 //!   DIR/<name>.kill exists                removes it, and SIGKILL to this process
-//!   DIR/<name>.error exists               failpoint_error! returns Err(its text)
+//!   DIR/<name>.error exists               failpoint_error! fails with its text
 //! ```
 //!
 //! A name consists of letters, digits, `.`, `_` and `-`; a text or directory must not contain `;`. Once released, a
@@ -27,11 +27,11 @@
 //! fault was misspelt.
 //!
 //! ```
-//! # use bellwether_failpoint::{failpoint, failpoint_error, hold};
-//! # async fn saga() -> Result<(), String> {
+//! # use bellwether_failpoint::{Injected, failpoint, failpoint_error, hold};
+//! # async fn saga() -> Result<(), Injected> {
 //! failpoint!("migrate.after-stop");          // kill and hold; blocks the thread
 //! hold("migrate.after-seal").await;          // the same in async code
-//! failpoint_error!("storage.write")?;        // Result<(), String>
+//! failpoint_error!("storage.write")?;        // Result<(), Injected>
 //! # Ok(())
 //! # }
 //! ```
@@ -49,6 +49,11 @@ pub use harness::HoldDir;
 /// The environment variable that configures the failpoints.
 pub const ENV: &str = "BELLWETHER_FAILPOINTS";
 
+/// The failure that a test has injected, with the text that the test gave.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct Injected(pub String);
+
 /// A failpoint in synchronous code. It supports `kill` and `hold`.
 #[macro_export]
 macro_rules! failpoint {
@@ -57,7 +62,7 @@ macro_rules! failpoint {
     };
 }
 
-/// A failpoint that can also fail: an expression of type `Result<(), String>`.
+/// A failpoint that can also fail: an expression of type `Result<(), Injected>`.
 #[macro_export]
 macro_rules! failpoint_error {
     ($name:expr) => {
@@ -93,7 +98,7 @@ pub fn hit(name: &str) {
 
 /// The implementation of [`failpoint_error!`].
 #[inline(always)]
-pub fn hit_error(name: &str) -> Result<(), String> {
+pub fn hit_error(name: &str) -> Result<(), Injected> {
     #[cfg(debug_assertions)]
     return point::hit_error(name, &wait::Cancel::never());
     #[cfg(not(debug_assertions))]
@@ -114,7 +119,7 @@ pub async fn hold(name: &str) {
 
 /// A failpoint in asynchronous code that can also fail.
 #[inline(always)]
-pub async fn hold_error(name: &str) -> Result<(), String> {
+pub async fn hold_error(name: &str) -> Result<(), Injected> {
     #[cfg(debug_assertions)]
     return point::hold_error(name).await;
     #[cfg(not(debug_assertions))]

@@ -7,13 +7,14 @@ use std::sync::OnceLock;
 use bellwether_broker::fs;
 use rustix::process::{Signal, getpid, kill_process};
 
+use crate::Injected;
 use crate::spec::{Action, Point, Spec, parse};
 use crate::wait::{Cancel, Until, Waited, wait_for_file};
 
 fn spec() -> &'static Spec {
     static SPEC: OnceLock<Spec> = OnceLock::new();
     SPEC.get_or_init(|| match std::env::var(crate::ENV) {
-        Ok(text) => parse(&text).unwrap_or_else(|reason| give_up(&reason)),
+        Ok(text) => parse(&text).unwrap_or_else(|error| give_up(&error.to_string())),
         Err(std::env::VarError::NotPresent) => Spec::Listed(Vec::new()),
         Err(std::env::VarError::NotUnicode(_)) => give_up("it is not UTF-8"),
     })
@@ -57,7 +58,7 @@ pub(crate) async fn hold(name: &str) {
 }
 
 /// Performs the failpoint's action, if it has one.
-pub(crate) fn hit_error(name: &str, cancel: &Cancel) -> Result<(), String> {
+pub(crate) fn hit_error(name: &str, cancel: &Cancel) -> Result<(), Injected> {
     match spec() {
         Spec::Listed(points) => hit_listed(points, name, cancel),
         Spec::Directory(dir) => hit_in_directory(dir, name, cancel),
@@ -65,7 +66,7 @@ pub(crate) fn hit_error(name: &str, cancel: &Cancel) -> Result<(), String> {
 }
 
 /// Performs the action of the first entry with this name that fires.
-fn hit_listed(points: &[Point], name: &str, cancel: &Cancel) -> Result<(), String> {
+fn hit_listed(points: &[Point], name: &str, cancel: &Cancel) -> Result<(), Injected> {
     // Every entry with this name counts the hit, although only one of them performs its action.
     let mut due = None;
     for point in points.iter().filter(|point| point.name == name) {
@@ -74,7 +75,7 @@ fn hit_listed(points: &[Point], name: &str, cancel: &Cancel) -> Result<(), Strin
     match due {
         None => Ok(()),
         Some(Action::Kill) => kill_self(),
-        Some(Action::Error(text)) => Err(text.clone()),
+        Some(Action::Error(text)) => Err(Injected(text.clone())),
         Some(Action::Hold(dir)) => {
             hold_here(dir, name, "go", Until::Exists, cancel);
             Ok(())
@@ -84,7 +85,7 @@ fn hit_listed(points: &[Point], name: &str, cancel: &Cancel) -> Result<(), Strin
 
 /// Performs the actions that the files in `dir` request. A process can be held first, and then be killed or made to
 /// fail when it is released.
-fn hit_in_directory(dir: &Path, name: &str, cancel: &Cancel) -> Result<(), String> {
+fn hit_in_directory(dir: &Path, name: &str, cancel: &Cancel) -> Result<(), Injected> {
     if fs::stat(file(dir, name, "hold")).is_ok() {
         hold_here(dir, name, "hold", Until::Gone, cancel);
     }
@@ -93,12 +94,12 @@ fn hit_in_directory(dir: &Path, name: &str, cancel: &Cancel) -> Result<(), Strin
         kill_self();
     }
     match fs::read_to_string(file(dir, name, "error")) {
-        Ok(text) => Err(text),
+        Ok(text) => Err(Injected(text)),
         Err(_) => Ok(()),
     }
 }
 
-pub(crate) async fn hold_error(name: &str) -> Result<(), String> {
+pub(crate) async fn hold_error(name: &str) -> Result<(), Injected> {
     if !is_armed(name) {
         return Ok(());
     }

@@ -48,26 +48,43 @@ pub(crate) enum Spec {
     Directory(PathBuf),
 }
 
+/// A mistake in `BELLWETHER_FAILPOINTS`, with the part that has it.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SpecError {
+    #[error("`dir:{0}`: give an absolute directory")]
+    RelativeDirectory(String),
+    #[error("`{0}` is not `name=action`")]
+    NoAction(String),
+    #[error("`{0}` is not a name of letters, digits, `.`, `_` and `-`")]
+    InvalidName(String),
+    #[error("`@{0}`: the first hit is @1")]
+    InvalidCount(String),
+    #[error("`hold:{0}`: give an absolute directory")]
+    RelativeHold(String),
+    #[error("`{0}` is not kill, hold:DIR or error:TEXT")]
+    UnknownAction(String),
+}
+
 /// Parses the whole value of `BELLWETHER_FAILPOINTS`.
-pub(crate) fn parse(text: &str) -> Result<Spec, String> {
+pub(crate) fn parse(text: &str) -> Result<Spec, SpecError> {
     match text.strip_prefix("dir:") {
         Some(dir) if dir.starts_with('/') => Ok(Spec::Directory(dir.into())),
-        Some(dir) => Err(format!("`dir:{dir}`: give an absolute directory")),
+        Some(dir) => Err(SpecError::RelativeDirectory(dir.to_owned())),
         None => parse_list(text).map(Spec::Listed),
     }
 }
 
 /// Parses a list of failpoints. Empty entries are allowed, so that lists can be concatenated.
-fn parse_list(text: &str) -> Result<Vec<Point>, String> {
+fn parse_list(text: &str) -> Result<Vec<Point>, SpecError> {
     text.split(';').map(str::trim).filter(|entry| !entry.is_empty()).map(parse_point).collect()
 }
 
-fn parse_point(entry: &str) -> Result<Point, String> {
+fn parse_point(entry: &str) -> Result<Point, SpecError> {
     let (name, rest) =
-        entry.split_once('=').ok_or_else(|| format!("`{entry}` is not `name=action`"))?;
+        entry.split_once('=').ok_or_else(|| SpecError::NoAction(entry.to_owned()))?;
     let fits = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
     if name.is_empty() || name.starts_with('.') || !name.chars().all(fits) {
-        return Err(format!("`{name}` is not a name of letters, digits, `.`, `_` and `-`"));
+        return Err(SpecError::InvalidName(name.to_owned()));
     }
     let (action, only) = parse_count(rest)?;
     let action = parse_action(action)?;
@@ -75,7 +92,7 @@ fn parse_point(entry: &str) -> Result<Point, String> {
 }
 
 /// Splits off a trailing `@N`. Only digits after the last `@` are a count, because a text or a path may contain an `@`.
-fn parse_count(text: &str) -> Result<(&str, Option<u64>), String> {
+fn parse_count(text: &str) -> Result<(&str, Option<u64>), SpecError> {
     let Some((action, count)) = text.rsplit_once('@') else {
         return Ok((text, None));
     };
@@ -84,17 +101,17 @@ fn parse_count(text: &str) -> Result<(&str, Option<u64>), String> {
     }
     match count.parse() {
         Ok(count) if count > 0 => Ok((action, Some(count))),
-        _ => Err(format!("`@{count}`: the first hit is @1")),
+        _ => Err(SpecError::InvalidCount(count.to_owned())),
     }
 }
 
-fn parse_action(text: &str) -> Result<Action, String> {
+fn parse_action(text: &str) -> Result<Action, SpecError> {
     match text.split_once(':') {
         None if text == "kill" => Ok(Action::Kill),
         Some(("hold", dir)) if dir.starts_with('/') => Ok(Action::Hold(dir.into())),
-        Some(("hold", dir)) => Err(format!("`hold:{dir}`: give an absolute directory")),
+        Some(("hold", dir)) => Err(SpecError::RelativeHold(dir.to_owned())),
         Some(("error", text)) if !text.is_empty() => Ok(Action::Error(text.to_owned())),
-        _ => Err(format!("`{text}` is not kill, hold:DIR or error:TEXT")),
+        _ => Err(SpecError::UnknownAction(text.to_owned())),
     }
 }
 
@@ -142,7 +159,7 @@ mod tests {
             ("a=error:", "is not kill"),
             ("a=kill@99999999999999999999", "the first hit"),
         ] {
-            let refused = parse(text).unwrap_err();
+            let refused = parse(text).unwrap_err().to_string();
             assert!(refused.contains(part), "{text}: {refused}");
         }
     }

@@ -120,9 +120,9 @@ fn a_cancelled_async_hold_does_not_block_runtime_shutdown() {
 #[test]
 fn an_error_reaches_the_caller_at_the_nth_hit() {
     let (_, text) = finish(start("error", "p.error=error:no space@2"));
-    assert!(text.contains(r#"[Ok(()), Err("no space"), Ok(())]"#), "{text}");
+    assert!(text.contains(r#"[Ok(()), Err(Injected("no space")), Ok(())]"#), "{text}");
     let (_, text) = finish(start("async", "p.error=error:no space"));
-    assert!(text.contains(r#"async: Err("no space")"#), "{text}");
+    assert!(text.contains(r#"async: Err(Injected("no space"))"#), "{text}");
 }
 
 #[test]
@@ -152,7 +152,7 @@ fn a_directory_arms_points_while_the_process_runs() {
     assert_eq!(held.unsigned_abs(), child.id());
     std::fs::remove_file(dir.path().join("p.async.hold")).unwrap();
     let (status, text) = finish(child);
-    assert!(status.success() && text.contains("async: Err(\"no space\")"), "{text}");
+    assert!(status.success() && text.contains("async: Err(Injected(\"no space\"))"), "{text}");
 }
 
 #[test]

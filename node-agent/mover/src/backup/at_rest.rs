@@ -11,7 +11,7 @@ use bellwether_tracking::{Doubt, changes_at_rest};
 use bellwether_volume::Source;
 use tonic::Status;
 
-use super::file::{CHUNK, File, Survey, Upload};
+use super::file::{CHUNK, File, Survey, UnknownChanges, Upload};
 use crate::at_rest::{data_blocks, last_epoch, version};
 use crate::failure::{Result, parse_vm};
 
@@ -35,13 +35,13 @@ impl AtRest {
 
         let token = &file.previous.token;
         let changed = match slot {
-            Some(_) if token.is_empty() => Err(Doubt::NotTracked.to_string()),
+            Some(_) if token.is_empty() => Err(UnknownChanges::AtRest(Doubt::NotTracked)),
             Some(slot) => {
                 changes_at_rest(storage, vm, slot as usize, &source.path, &source.file, token)
                     .map(|changed| changed.in_blocks_of(CHUNK))
-                    .map_err(|doubt| doubt.to_string())
+                    .map_err(UnknownChanges::AtRest)
             }
-            None => Err("only writable disks are tracked".into()),
+            None => Err(UnknownChanges::NotWritableDisk),
         };
         // Record the previous backup's changed-block tracking token for this backup too. The next backup then reads
         // every block that has changed since the previous backup. That is safe, because those blocks include all that

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use bellwether_backup::{BackupFile, CHUNK_BYTES, FileId, Manifest, Parent, Writer};
 use bellwether_proto::v1;
-use bellwether_tracking::Bitmap;
+use bellwether_tracking::{Bitmap, Doubt};
 use bellwether_volume::require_complete;
 
 use crate::failure::{Result, pass};
@@ -33,11 +33,23 @@ pub struct File {
 pub struct Survey {
     pub bytes: u64,
     /// The chunks that may differ from the previous backup, or why they are not known.
-    pub changed: std::result::Result<Bitmap, String>,
+    pub changed: std::result::Result<Bitmap, UnknownChanges>,
     /// The chunks that may hold non-zero data. The bits of chunks reused from the parent backup are ignored.
     pub data: Bitmap,
     pub token: String,
     pub version: String,
+}
+
+/// Why the chunks that have changed since the previous backup are not known.
+#[derive(Debug, thiserror::Error)]
+pub enum UnknownChanges {
+    #[error("only writable disks are tracked")]
+    NotWritableDisk,
+    #[error(transparent)]
+    AtRest(Doubt),
+    /// The doubt that the VMM of a running VM has sent.
+    #[error("{0}")]
+    InVmm(String),
 }
 
 /// The planned upload of one file.
@@ -89,7 +101,7 @@ impl File {
                 ("compared", why.into(), 0)
             }
             _ if is_unchanged => ("unchanged", String::new(), self.previous.tracked_runs),
-            (.., Err(doubt)) => ("compared", doubt, 0),
+            (.., Err(why)) => ("compared", why.to_string(), 0),
             (.., Ok(changed)) => {
                 replaced = changed;
                 ("tracked", String::new(), self.previous.tracked_runs + 1)

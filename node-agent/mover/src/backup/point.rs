@@ -7,7 +7,7 @@ use bellwether_proto::v1;
 use bellwether_tracking::Bitmap;
 use tonic::Status;
 
-use super::file::{CHUNK, File, Survey, Upload};
+use super::file::{CHUNK, File, Survey, UnknownChanges, Upload};
 use crate::failure::Result;
 
 pub fn request(job: &v1::BackupJob, consumer: &str, disks: &[(u32, File)]) -> v1::CutPoint {
@@ -38,11 +38,17 @@ pub fn plan(
     let plan = |((slot, mut file), disk): ((u32, File), v1::PointDisk)| {
         // `everything` is set if any disk must be compared in full. The VMM then preserves all data of every disk until
         // that data has been read. Read every disk in full, so that the VMM can stop preserving it.
-        file.distrust = file.distrust.or(everything.then_some("another disk had to be compared"));
+        if everything && file.distrust.is_none() {
+            file.distrust = Some("another disk had to be compared");
+        }
         let changed = Bitmap::from_bytes(CHUNK, &disk.changed);
         let survey = Survey {
             bytes: disk.bytes,
-            changed: if disk.is_tracked { Ok(changed) } else { Err(disk.doubt) },
+            changed: if disk.is_tracked {
+                Ok(changed)
+            } else {
+                Err(UnknownChanges::InVmm(disk.doubt))
+            },
             data: Bitmap::from_bytes(CHUNK, &disk.wanted),
             token: disk.token,
             version: String::new(),

@@ -8,7 +8,7 @@ use rustix::fs::FileType;
 use tonic::Status;
 
 use super::fstab::{self, DiskNames, Table};
-use super::guestfish::{Guestfish, Reply};
+use super::guestfish::{CommandError, Guestfish, Reply};
 use super::names::{self, to_bytes, to_text};
 use crate::failure::{Failure, Result};
 
@@ -37,7 +37,7 @@ impl Guest {
         let mut filesystems = table(&fish.ask("list-filesystems", &[])?.map_err(damaged)?);
         filesystems.retain(|_, kind| !["swap", "unknown"].contains(&kind.as_str()));
         if filesystems.is_empty() {
-            return Err(damaged("no file system was found on its disks".into()));
+            return Err(damaged("no file system was found on its disks"));
         }
         let roots = to_text(&fish.ask("inspect-os", &[])?.unwrap_or_default());
         let mut guest = Self {
@@ -123,7 +123,7 @@ impl Guest {
             return Err(Status::invalid_argument(why).into());
         }
         let (mut offset, total_bytes) = (0, file.bytes);
-        let resized = || damaged("the file's data does not match its size".into());
+        let resized = || damaged("the file's data does not match its size");
         let relay = |data: &[u8]| {
             let frame = v1::DataFrame { offset, data: data.into(), total_bytes, ..<_>::default() };
             offset += data.len() as u64;
@@ -193,7 +193,7 @@ impl Guest {
         if let Some((_, why)) =
             self.unmounted.iter().find(|(at, _)| std::path::Path::new(&text).starts_with(at))
         {
-            return Ok(Err(why.clone()));
+            return Ok(Err(CommandError(why.clone())));
         }
         let root = match self.system.get("/") {
             Some(root) if filesystem == SYSTEM => root.as_str(),
@@ -206,9 +206,8 @@ impl Guest {
         {
             path = line(&spelled).into();
         }
-        let absent = ["No such file or directory", "Not a directory", "symbolic links", "too long"];
         Ok(match self.describe("statns", &path)? {
-            Err(why) if absent.iter().any(|it| why.ends_with(it)) => Ok(None),
+            Err(why) if why.is_absent() => Ok(None),
             file => file.map(|it| Some((path, it))),
         })
     }
@@ -223,7 +222,7 @@ impl Guest {
         // In this order, a directory comes before those inside it.
         for (at, name) in if filesystem == SYSTEM { &self.system } else { &alone } {
             if let Err(why) = self.fish.ask("mount-ro", &[&to_bytes(name), &to_bytes(at)])? {
-                self.unmounted.insert(at.clone(), shorten(&why, 300));
+                self.unmounted.insert(at.clone(), shorten(&why.0, 300));
             }
         }
         Ok(())
@@ -262,10 +261,10 @@ fn table(output: &[u8]) -> Table {
     rows.map(|(key, value)| (key.into(), value.into())).collect()
 }
 
-fn damaged(why: String) -> Failure {
+fn damaged(why: impl std::fmt::Display) -> Failure {
     Failure(Status::data_loss(format!(
         "the guest's file system is damaged, encrypted or not supported: {}; try an older backup, or restore the VM \
          with --as and repair that copy",
-        shorten(&why, 300)
+        shorten(&why.to_string(), 300)
     )))
 }

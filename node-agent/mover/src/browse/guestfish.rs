@@ -32,8 +32,22 @@ const ERROR_BYTES_MAX: usize = 16 << 10;
 
 static STARTED: Mutex<Option<io::Result<(Guestfish, UnixListener)>>> = Mutex::new(None);
 
-/// The output of a command, or its error message.
-pub type Reply<T = Vec<u8>> = std::result::Result<T, String>;
+/// The output of a command, or its error.
+pub type Reply<T = Vec<u8>> = std::result::Result<T, CommandError>;
+
+/// The message that guestfish has printed for a failed command.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct CommandError(pub String);
+
+impl CommandError {
+    /// Whether the command's path leads to no file. guestfish gives no error number.
+    pub fn is_absent(&self) -> bool {
+        let endings =
+            ["No such file or directory", "Not a directory", "symbolic links", "too long"];
+        endings.iter().any(|ending| self.0.ends_with(ending))
+    }
+}
 
 pub struct Guestfish {
     process: Child,
@@ -150,7 +164,7 @@ impl Guestfish {
                 [true, _] => (stderr, &mut errors),
                 _ if is_done => {
                     let error = message(&errors);
-                    return Ok(if error.is_empty() { Ok(()) } else { Err(error) });
+                    return Ok(if error.is_empty() { Ok(()) } else { Err(CommandError(error)) });
                 }
                 [_, true] => (stdout, &mut output),
                 _ => return Err(unusable("it has not answered for ten minutes")),

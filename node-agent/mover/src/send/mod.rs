@@ -174,7 +174,8 @@ impl<'a> Sender<'a> {
             point.freeze()?;
         }
         self.wait_at(request, BackupStage::Frozen)?;
-        bellwether_failpoint::hit_error("mover-cutting").map_err(Status::aborted)?;
+        bellwether_failpoint::hit_error("mover-cutting")
+            .map_err(|injected| Status::aborted(injected.0))?;
         point.cut(cut)?;
         self.wait_at(request, BackupStage::Cut)?;
         let ready = point.resume()?;

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bellwether_ceph::host::command;
 use bellwether_ceph::{Error, Result};
+use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
@@ -16,7 +17,14 @@ use tokio::process::Command;
 use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::time::timeout;
 
-type Answer = std::result::Result<String, String>;
+/// Ceph's answer to a command, as `connection.py` prints it.
+#[derive(Debug, Deserialize)]
+enum Answer {
+    #[serde(rename = "Ok")]
+    Output(String),
+    #[serde(rename = "Err")]
+    Failed(String),
+}
 
 #[derive(Debug)]
 struct Call {
@@ -53,7 +61,11 @@ impl Connection {
             answer.await.ok()
         };
         let answer = timeout(self.timeout, call).await.ok().flatten();
-        answer.ok_or(Error::NoAnswer)?.map_err(Error::CommandFailed)
+        match answer {
+            Some(Answer::Output(output)) => Ok(output),
+            Some(Answer::Failed(message)) => Err(Error::CommandFailed(message)),
+            None => Err(Error::NoAnswer),
+        }
     }
 
     pub async fn order(&self, command: Value) -> Result<String> {
