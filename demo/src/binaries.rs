@@ -14,8 +14,8 @@ pub const GUEST_ENV: &str = "BELLWETHER_TEST_GUEST";
 #[derive(Clone, Debug)]
 pub struct Binaries {
     pub controller: PathBuf,
-    pub agent: PathBuf,
-    pub vmm: PathBuf,
+    /// `None` for a cluster without agents.
+    pub node: Option<NodePrograms>,
     pub bell: PathBuf,
     /// The demo program. It also runs as the reaper, the process that cleans up if the harness dies.
     pub demo: PathBuf,
@@ -23,16 +23,30 @@ pub struct Binaries {
     pub guest: PathBuf,
 }
 
+/// The programs that run VMs.
+#[derive(Clone, Debug)]
+pub struct NodePrograms {
+    pub agent: PathBuf,
+    pub vmm: PathBuf,
+}
+
+impl NodePrograms {
+    fn find(directories: &[PathBuf]) -> Result<Self> {
+        Ok(Self {
+            agent: find_program("bellwether-agent", directories)?,
+            vmm: find_program("bellwether-vmm", directories)?,
+        })
+    }
+}
+
 impl Binaries {
-    /// Finds the programs that a cluster needs. Without agents, the paths of the agent and the VMM are empty.
+    /// Finds the programs that a cluster needs.
     pub fn find(agents: bool) -> Result<Self> {
         let directories = directories()?;
         let program = |name: &str| find_program(name, &directories);
-        let for_vms = |name| if agents { program(name) } else { Ok(PathBuf::new()) };
         Ok(Self {
             controller: program("bellwether-controller")?,
-            agent: for_vms("bellwether-agent")?,
-            vmm: for_vms("bellwether-vmm")?,
+            node: if agents { Some(NodePrograms::find(&directories)?) } else { None },
             bell: program("bell")?,
             demo: program("bellwether-demo")?,
             guest: match std::env::var_os(GUEST_ENV) {
@@ -44,14 +58,19 @@ impl Binaries {
 
     /// Replaces the controller, agent, VMM and `bell` with those of another release.
     pub fn of_release(self, directory: &Path) -> Result<Self> {
-        let program = |name| find_program(name, &[directory.to_owned()]);
+        let directories = [directory.to_owned()];
+        let program = |name| find_program(name, &directories);
         Ok(Self {
             controller: program("bellwether-controller")?,
-            agent: program("bellwether-agent")?,
-            vmm: program("bellwether-vmm")?,
+            node: Some(NodePrograms::find(&directories)?),
             bell: program("bell")?,
             ..self
         })
+    }
+
+    /// The agent and the VMM. Fails for a cluster without agents.
+    pub fn node(&self) -> Result<&NodePrograms> {
+        self.node.as_ref().context("the cluster was started without agents")
     }
 
     /// Writes the embedded guest into a directory and uses that file, unless the guest is overridden.
@@ -123,8 +142,8 @@ mod tests {
     fn the_embedded_guest_is_unpacked_unless_it_is_overridden() {
         let directory = tempfile::tempdir().unwrap();
         let unpacked = |guest: &str| {
-            let [controller, agent, vmm, bell, demo] = Default::default();
-            let mut binaries = Binaries { controller, agent, vmm, bell, demo, guest: guest.into() };
+            let [controller, bell, demo] = Default::default();
+            let mut binaries = Binaries { controller, node: None, bell, demo, guest: guest.into() };
             binaries.unpack_guest(directory.path()).unwrap();
             binaries.guest
         };

@@ -156,7 +156,7 @@ impl Node {
     pub async fn join(&self, role: &str, token: &str) -> Result<()> {
         let (program, data_dir) = match role {
             "controller" => (&self.setting.binaries.controller, self.controller_dir()),
-            _ => (&self.setting.binaries.agent, self.agent_dir()),
+            _ => (&self.setting.binaries.node()?.agent, self.agent_dir()),
         };
         join_with(program, token, &data_dir, &self.name, self.address).await?;
         match role {
@@ -185,7 +185,7 @@ impl Node {
         let mut text = format!(
             "vmm = {:?}\nruntime_dir = {:?}\nboot_id_path = {:?}\nmemory_mib = {}\n\
              vcpu_overcommit = 64\nstatus_interval_ms = 50\n",
-            self.setting.binaries.vmm,
+            self.setting.binaries.node()?.vmm,
             self.runtime_dir(),
             self.dir.join("boot_id"),
             self.setting.memory_mib,
@@ -206,7 +206,7 @@ impl Node {
     }
 
     pub fn start_agent(&mut self) -> Result<()> {
-        let agent = &self.setting.binaries.agent;
+        let agent = &self.setting.binaries.node()?.agent;
         let mut command = std::process::Command::new(agent);
         if let Some((wrapper, words)) = self.setting.agent_wrapper.split_first() {
             command = std::process::Command::new(wrapper);
@@ -272,8 +272,7 @@ impl Node {
 
     /// Switches to the agent program of another release, and restarts the agent. Running VMs keep their VMMs.
     pub fn install_agent(&mut self, release: &Binaries) -> Result<()> {
-        self.setting.binaries.agent.clone_from(&release.agent);
-        self.setting.binaries.vmm.clone_from(&release.vmm);
+        self.setting.binaries.node.clone_from(&release.node);
         self.write_agent_toml()?;
         self.restart_agent_gracefully().map(drop)
     }

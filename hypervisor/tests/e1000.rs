@@ -57,7 +57,7 @@ impl Driver {
         let line = Interrupts::new(move |_, high| level.store(high, Ordering::SeqCst)).isa(11);
         let (tap, memory) = (Tap::of(&spec, 1).unwrap().remove(0), ram.memory().clone());
         let nic = E1000::new(tap, GUEST, &spec.options, memory, Arc::clone(&gate), line).unwrap();
-        let driver = Self { nic, ram, gate, is_raised, peer: Tap::plug("br0", 0).unwrap() };
+        let driver = Self { nic, ram, gate, is_raised, peer: Tap::plug("br0", None).unwrap() };
         driver.peer.set_up(true).unwrap();
         driver.nic.config_write(4, &[6]);
         for (ring, control) in [(RECEIVE, RCTL), (TRANSMIT, TCTL)] {

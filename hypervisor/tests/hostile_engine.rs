@@ -137,7 +137,7 @@ fn ports(queue: usize, direction: u16) -> Rig {
 /// One queue of a NIC on the bridge br0.
 fn net(queue: usize, direction: u16) -> Rig {
     let parts = Parts::new(queues_of(1));
-    let tap = Tap::plug("br0", 0).unwrap();
+    let tap = Tap::plug("br0", None).unwrap();
     let mac: Mac = "02:00:5e:10:00:01".parse().unwrap();
     let memory = parts.ram.memory().clone();
     let (gate, link) = (Arc::clone(&parts.gate), Arc::clone(&parts.link));

@@ -1,5 +1,6 @@
 //! Taps on a real bridge: VLANs, existing taps, rate limits and MAC spoofing.
 
+use std::num::NonZeroU16;
 use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -54,7 +55,7 @@ fn mac(last: u8) -> Mac {
 #[test]
 fn a_vlan_is_refused_on_a_bridge_that_does_not_filter() {
     in_a_network_of_its_own("a_vlan_is_refused_on_a_bridge_that_does_not_filter", || {
-        assert!(matches!(Tap::plug("br0", 7), Err(TapError::NoVlans(_))));
+        assert!(matches!(Tap::plug("br0", NonZeroU16::new(7)), Err(TapError::NoVlans(_))));
     });
 }
 
@@ -63,7 +64,7 @@ fn a_vlan_is_refused_on_a_bridge_that_does_not_filter() {
 fn nics_receive_frames_only_from_their_own_vlan() {
     in_a_network_of_its_own("nics_receive_frames_only_from_their_own_vlan", || {
         ip("link set br0 type bridge vlan_filtering 1");
-        let taps = [7, 7, 8, 0].map(|vlan| Tap::plug("br0", vlan).unwrap());
+        let taps = [7, 7, 8, 0].map(|vlan| Tap::plug("br0", NonZeroU16::new(vlan)).unwrap());
         taps.iter().for_each(|tap| tap.set_up(true).unwrap());
         // A bridge port starts forwarding shortly after it comes up.
         let begun = Instant::now();
@@ -215,7 +216,7 @@ impl TestNic {
 #[test]
 fn frames_with_a_spoofed_mac_address_are_dropped() {
     in_a_network_of_its_own("frames_with_a_spoofed_mac_address_are_dropped", || {
-        let listener = Tap::plug("br0", 0).unwrap();
+        let listener = Tap::plug("br0", None).unwrap();
         listener.set_up(true).unwrap();
         let nic = TestNic::new(&NicOptions::default());
         let begun = Instant::now();
@@ -239,7 +240,7 @@ fn frames_with_a_spoofed_mac_address_are_dropped() {
 #[test]
 fn nic_sends_frames_only_while_its_link_is_up() {
     in_a_network_of_its_own("nic_sends_frames_only_while_its_link_is_up", || {
-        let listener = Tap::plug("br0", 0).unwrap();
+        let listener = Tap::plug("br0", None).unwrap();
         listener.set_up(true).unwrap();
         let nic = TestNic::new(&NicOptions { link: LinkState::Down, ..NicOptions::default() });
         nic.send(&[packet(mac(9), 1)]);
@@ -258,7 +259,7 @@ fn nic_sends_frames_only_while_its_link_is_up() {
 #[test]
 fn a_frame_leaves_only_after_the_sync_that_covers_it() {
     in_a_network_of_its_own("a_frame_leaves_only_after_the_sync_that_covers_it", || {
-        let listener = Tap::plug("br0", 0).unwrap();
+        let listener = Tap::plug("br0", None).unwrap();
         listener.set_up(true).unwrap();
         let nic = TestNic::new(&NicOptions::default());
         let (begun, soon) = (Instant::now(), || next_mark(&listener, Instant::now() + SOON));
@@ -315,7 +316,7 @@ fn a_bridge_keeps_its_mtu_and_its_address() {
         }
         // Guests on the same host can still exchange full-size frames when the uplink is a tunnel with a smaller MTU.
         ip("link set uplink mtu 1450");
-        let tap = Tap::plug("br0", 0).unwrap();
+        let tap = Tap::plug("br0", None).unwrap();
         assert_eq!([sysfs("br0", "mtu"), sysfs(tap.name(), "mtu")], ["1450", "1500"]);
     });
 }
@@ -336,7 +337,7 @@ fn taps_are_named_after_their_nic() {
 fn a_jumbo_frame_arrives_whole_or_not_at_all() {
     in_a_network_of_its_own("a_jumbo_frame_arrives_whole_or_not_at_all", || {
         ip("link set br0 mtu 9000");
-        let peer = Tap::plug("br0", 0).unwrap();
+        let peer = Tap::plug("br0", None).unwrap();
         peer.set_up(true).unwrap();
         let nic = TestNic::new(&NicOptions::default());
         let begun = Instant::now();
@@ -368,7 +369,7 @@ fn a_jumbo_frame_arrives_whole_or_not_at_all() {
 #[test]
 fn a_nic_is_announced_when_stp_lets_its_port_forward() {
     in_a_network_of_its_own("a_nic_is_announced_when_stp_lets_its_port_forward", || {
-        let listener = Tap::plug("br0", 0).unwrap();
+        let listener = Tap::plug("br0", None).unwrap();
         listener.set_up(true).unwrap();
         ip("link set br0 type bridge forward_delay 3000 stp_state 1");
         let nic = TestNic::new(&NicOptions::default());
@@ -411,7 +412,7 @@ fn command(nic: &TestNic, pairs: u16) -> bool {
 #[test]
 fn a_flow_is_received_on_the_queue_pair_that_last_sent_it() {
     in_a_network_of_its_own("a_flow_is_received_on_the_queue_pair_that_last_sent_it", || {
-        let listener = Tap::plug("br0", 0).unwrap();
+        let listener = Tap::plug("br0", None).unwrap();
         listener.set_up(true).unwrap();
         let nic = TestNic::with_pairs(2, &NicOptions::default());
         assert_eq!(
@@ -501,7 +502,7 @@ fn a_restored_nic_keeps_the_queue_count_that_its_driver_saw() {
         let queues = queues_of(1);
         let link = Link::new(Msix::new(Arc::clone(&vm.irq), queues + 1).unwrap(), queues);
         let (gate, memory) = (Arc::new(Gate::new()), ram.memory().clone());
-        let (taps, options) = (vec![Tap::plug("br0", 0).unwrap()], NicOptions::default());
+        let (taps, options) = (vec![Tap::plug("br0", None).unwrap()], NicOptions::default());
         let net = Net::new(taps, mac(9), &options, memory.clone(), gate, Arc::clone(&link));
         let nic = VirtioPci::new(Arc::new(net.unwrap()), link, vm, memory, 1).unwrap();
         let found = || {

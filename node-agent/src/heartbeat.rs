@@ -300,7 +300,7 @@ async fn hand_over(
 ) -> Result<(), tonic::Status> {
     let (term, boot) = (node.terms.highest(), node.boot_id);
     let give = |order, details| {
-        let stamped = Stamped { term, task: 0, epoch, boot, order };
+        let stamped = Stamped { term, task: None, epoch, boot, order };
         registry.order(vm, Command { stamped, details })
     };
     tracing::warn!(vm_id = %vm, %epoch, "VM handover started");

@@ -52,7 +52,7 @@ impl Launcher {
     pub async fn spawn_jailed(
         &self,
         home: &Home,
-        state_key: Vec<u8>,
+        state_key: Option<Vec<u8>>,
         group: Option<Group>,
     ) -> io::Result<Process> {
         let (program, arguments, grants) = (self.vmm.clone(), arguments(home), home.grants());

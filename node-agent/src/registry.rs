@@ -46,7 +46,7 @@ struct Handle {
     inbox: mpsc::Sender<Message>,
     /// Updated when a release is queued. The update cancels the command in progress, so that the release does not wait
     /// for it.
-    releases: Arc<watch::Sender<LastRelease>>,
+    releases: Arc<watch::Sender<Option<LastRelease>>>,
 }
 
 impl Registry {
@@ -103,7 +103,7 @@ impl Registry {
 
     fn make(&self, vm: VmId, durable: Durable) -> (Handle, Owner, mpsc::Receiver<Message>) {
         let (sender, inbox) = mpsc::channel(INBOX_MAX);
-        let (releases, recall) = watch::channel(LastRelease { term: 0, epoch: Epoch(0) });
+        let (releases, recall) = watch::channel(None);
         let owner = Owner::new(VmHost::new(Arc::clone(&self.node), vm, recall), vm, durable);
         (Handle { inbox: sender, releases: Arc::new(releases) }, owner, inbox)
     }
@@ -146,8 +146,7 @@ impl Registry {
         command.stamped.check_boot(vm, self.boot_id()).map_err(refuse)?;
         self.check_term(vm, &command.stamped)?;
         let Stamped { term, epoch, .. } = command.stamped;
-        let release =
-            (command.stamped.order == AgentCommand::Release).then_some(LastRelease { term, epoch });
+        let is_release = command.stamped.order == AgentCommand::Release;
         let handle = self.handle(vm).map_err(|error| {
             tracing::error!(vm_id = %vm, %error, "cannot read the VM's released epochs");
             Status::unavailable(format!("{error}; nothing was done, retry"))
@@ -161,7 +160,8 @@ impl Registry {
         })?;
         // Signalling a release cancels the VM's command in progress. So signal it only after it is queued: a release
         // that was refused must not cancel anything.
-        if let Some(release) = release {
+        if is_release {
+            let release = Some(LastRelease { term, epoch });
             handle.releases.send_if_modified(|last| {
                 let newer = release > *last;
                 *last = release.max(*last);

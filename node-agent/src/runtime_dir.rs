@@ -17,6 +17,7 @@
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
+use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 
 use bellwether_agent_core::{Durable, Released};
@@ -105,6 +106,7 @@ pub struct IncarnationRecord {
 struct FloorRecord {
     floor: Epoch,
     term: u64,
+    /// 0 for none.
     #[serde(default)]
     seal_task: u64,
     released: Option<ReleasedRecord>,
@@ -184,6 +186,7 @@ impl RuntimeDir {
             never_ran: it.never_ran,
         });
         let Durable { floor, term, seal_task, .. } = *durable;
+        let seal_task = seal_task.map_or(0, NonZeroU64::get);
         let record = FloorRecord { floor, term, seal_task, released };
         let bytes = serde_json::to_vec(&record)
             .map_err(|source| RuntimeError::Damaged { path: path.clone(), source })?;
@@ -256,7 +259,7 @@ fn parse_floor(bytes: &[u8]) -> serde_json::Result<Durable> {
         reason,
         never_ran,
     });
-    Ok(Durable { floor, term, seal_task, released })
+    Ok(Durable { floor, term, seal_task: NonZeroU64::new(seal_task), released })
 }
 
 /// The directory of one incarnation.
@@ -391,7 +394,12 @@ mod tests {
             reason: "stopped".into(),
             never_ran: None,
         };
-        let durable = Durable { floor: Epoch(3), term: 8, seal_task: 4, released: Some(released) };
+        let durable = Durable {
+            floor: Epoch(3),
+            term: 8,
+            seal_task: NonZeroU64::new(4),
+            released: Some(released),
+        };
         let runtime = RuntimeDir::open(dir.path()).unwrap();
         runtime.save_floor(vm(), &durable).unwrap();
         let home = runtime.home(vm(), Epoch(3));

@@ -164,7 +164,9 @@ impl Agent for AgentService {
         let spec = request.spec.ok_or_else(|| Status::invalid_argument("`spec` is missing"))?;
         // Validate it here, so that no VMM is started for an invalid specification.
         Spec::try_from(spec.clone())?;
-        let (storage, state_key) = (request.storage.into(), Secret(request.state_key));
+        let storage = request.storage.into();
+        let state_key =
+            if request.state_key.is_empty() { None } else { Some(Secret(request.state_key)) };
         let (processor, fill_bytes_per_s_max) = (request.processor, request.fill_bytes_per_s_max);
         let has_shut_out = Arc::new(AtomicBool::new(false));
         let prepare = Prepare {

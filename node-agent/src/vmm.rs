@@ -171,7 +171,7 @@ pub struct LastRelease {
 /// term is lower than the command's, because it will be refused.
 #[derive(Clone, Debug)]
 pub struct Cancellation {
-    pub releases: watch::Receiver<LastRelease>,
+    pub releases: watch::Receiver<Option<LastRelease>>,
     pub term: u64,
     pub epoch: Epoch,
 }
@@ -179,7 +179,9 @@ pub struct Cancellation {
 impl Cancellation {
     async fn called(&mut self) {
         let (term, epoch) = (self.term, self.epoch);
-        let counts = |last: &LastRelease| last.term >= term && last.epoch >= epoch;
+        let counts = |last: &Option<LastRelease>| {
+            last.is_some_and(|last| last.term >= term && last.epoch >= epoch)
+        };
         if self.releases.wait_for(counts).await.is_err() {
             // The sender of `releases` is dropped only together with the async task that executes the VM's commands. No
             // release can arrive after that, so wait forever.
@@ -307,7 +309,7 @@ mod tests {
         let release = LastRelease { term: 5, epoch: Epoch(9) };
         assert!(release > LastRelease { term: 5, epoch: Epoch(8) });
         assert!(release > LastRelease { term: 4, epoch: Epoch(10) });
-        let (_sender, releases) = watch::channel(release);
+        let (_sender, releases) = watch::channel(Some(release));
         let called = |term, epoch| {
             let mut recall = Cancellation { releases: releases.clone(), term, epoch: Epoch(epoch) };
             futures::FutureExt::now_or_never(async move { recall.called().await }).is_some()

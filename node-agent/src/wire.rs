@@ -1,5 +1,7 @@
 //! Conversions between protobuf messages and the core's types.
 
+use std::num::NonZeroU64;
+
 use bellwether_agent_core::{
     ActivateTimings, AgentCommand, Observation, SaveTimings, SealedState, Stamped, VmmReport,
     VmmState,
@@ -44,7 +46,8 @@ pub fn stamped(
     let vm = vm_id(&order.vm_id)?;
     let boot = boot_id(&order.boot_id)?;
     let epoch = Epoch(order.epoch);
-    Ok((vm, Stamped { term: order.term, task: order.task, epoch, boot, order: what }))
+    let task = NonZeroU64::new(order.task);
+    Ok((vm, Stamped { term: order.term, task, epoch, boot, order: what }))
 }
 
 fn boot_id(text: &str) -> Result<BootId, ConvertError> {
@@ -101,9 +104,9 @@ pub fn vmm_report(status: &v1::VmmStatus) -> Result<VmmReport, ConvertError> {
     })?;
     Ok(VmmReport {
         state,
-        epoch: Epoch(status.epoch),
+        epoch: if status.epoch == 0 { None } else { Some(Epoch(status.epoch)) },
         locked: status.locked,
-        reason: cut(&status.reason),
+        reason: if status.reason.is_empty() { None } else { Some(cut(&status.reason)) },
         memory_loaded_bytes: status.memory_loaded_bytes,
         memory_total_bytes: status.memory_total_bytes,
         guest_agent: status.guest_agent,
@@ -168,7 +171,7 @@ pub fn observation(vm: VmId, observation: &Observation) -> v1::VmObservation {
         vm_id: vm.to_string(),
         epoch: observation.epoch.0,
         state: observation.state.as_str().to_owned(),
-        reason: observation.reason.clone(),
+        reason: observation.reason.clone().unwrap_or_default(),
         memory_loaded_bytes: observation.memory_loaded_bytes,
         memory_total_bytes: observation.memory_total_bytes,
         guest_agent: observation.guest_agent,
@@ -196,7 +199,7 @@ mod tests {
         let short = "€".repeat(TEXT_BYTES_MAX / 3);
         let status =
             v1::VmmStatus { state: "running".into(), reason: long.clone(), ..<_>::default() };
-        assert_eq!(vmm_report(&status).unwrap().reason, short);
+        assert_eq!(vmm_report(&status).unwrap().reason.unwrap(), short);
         assert_eq!(status_in(&tonic::Status::internal(long.clone())).message, short);
 
         let disks = [vec![long.clone()], vec!["/disk".to_owned(); 100]].concat();

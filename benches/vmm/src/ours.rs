@@ -168,7 +168,7 @@ fn plan(host: &Host, vm: VmId, home: &Path) -> Result<Plan> {
         program: host.vmm.clone(),
         arguments: vec!["serve".into(), "--api-socket".into(), home.join("api.sock").into()],
         grants: home.join("grants.json"),
-        state_key: [Uuid::new_v4(), Uuid::new_v4()].map(Uuid::into_bytes).concat(),
+        state_key: Some([Uuid::new_v4(), Uuid::new_v4()].map(Uuid::into_bytes).concat()),
         group: group.transpose().context("create the VMM's cgroup")?,
         // Like QEMU, the VMM stays in the benchmark's process session, so that Ctrl-C ends it and the kernel's
         // scheduler treats both VMMs alike.

@@ -117,8 +117,8 @@ pub fn to_status(view: &View) -> v1::VmmStatus {
     let memory = view.memory.as_ref().map(|memory| memory.progress());
     let (memory_loaded_bytes, memory_total_bytes) = loaded_and_total(view, memory);
     v1::VmmStatus {
-        vm_id: view.vm_id.clone(),
-        epoch: view.epoch,
+        vm_id: view.vm_id.map(|id| id.to_string()).unwrap_or_default(),
+        epoch: view.epoch.unwrap_or(0),
         state: state.into(),
         reason,
         locked: view.locked,

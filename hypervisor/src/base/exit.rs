@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 use bellwether_broker::fs;
-use bellwether_types::VmmReason;
+use bellwether_types::{VmId, VmmReason};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -26,7 +26,9 @@ const JAILED_REASON_BYTES_MAX: usize = 1 << 10;
 /// The contents of the exit file, in JSON.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ExitRecord {
+    /// Empty if no VM was created.
     pub vm_id: String,
+    /// 0 if the VMM had no epoch.
     pub epoch: u64,
     /// As in the API: `guest-shutdown`, `guest-reset`, `triple-fault`, `guest-panic`, `guest-watchdog`,
     /// `internal-error: ...`, `stopped`, `signal`.
@@ -74,11 +76,11 @@ pub fn install(path: &Path) {
 }
 
 /// Updates the VM ID, epoch and state that a later exit record will contain.
-pub fn note(vm_id: &str, epoch: u64, state: &str) {
+pub fn note(vm_id: Option<VmId>, epoch: Option<u64>, state: &str) {
     if let Some(recorder) = RECORDER.get() {
         let mut last = recorder.last.lock();
-        last.vm_id = vm_id.to_owned();
-        last.epoch = epoch;
+        last.vm_id = vm_id.map(|id| id.to_string()).unwrap_or_default();
+        last.epoch = epoch.unwrap_or(0);
         last.state = state.to_owned();
     }
 }

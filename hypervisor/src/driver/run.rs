@@ -83,7 +83,7 @@ impl Driver {
             pause_ms: config.pause_ms,
         });
         self.status_cache.update(|view| {
-            view.vm_id = config.vm_id.to_string();
+            view.vm_id = Some(config.vm_id);
             view.machine = Some(Arc::clone(&machine));
             view.lease = Some(Arc::clone(&lease));
         });
@@ -131,7 +131,7 @@ impl Driver {
         let handover = self.locks.as_ref().and_then(Locks::handover);
         self.status_cache.update(|view| {
             view.locked = true;
-            view.epoch = epoch;
+            view.epoch = Some(epoch);
             view.handover = handover;
             view.predecessor = self.locks.as_ref().and_then(Locks::predecessor);
             view.fencing = self.locks.as_ref().and_then(Locks::fencing);
@@ -149,7 +149,7 @@ impl Driver {
         }
         self.status_cache.update(|view| {
             view.locked = false;
-            view.epoch = 0;
+            view.epoch = None;
             view.handover = None;
             view.predecessor = None;
             view.fencing = None;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bellwether_memory::LazyRestore;
-use bellwether_types::{FencingMethod, Handover, PausePromise, VmmReason};
+use bellwether_types::{FencingMethod, Handover, PausePromise, VmId, VmmReason};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
@@ -21,8 +21,10 @@ use crate::protection::standby::{ProtectionStatus, Report, StandbyError};
 
 /// A snapshot of the VMM's status.
 pub struct View {
-    pub vm_id: String,
-    pub epoch: u64,
+    /// `None` until a VM is created.
+    pub vm_id: Option<VmId>,
+    /// `None` until a Lock or Start has taken the locks.
+    pub epoch: Option<u64>,
     pub phase: Phase,
     /// Why the guest has ended, or why restoring its memory has failed.
     pub reason: Option<String>,
@@ -108,8 +110,8 @@ pub struct StatusCache(Mutex<View>, Notify);
 impl Default for StatusCache {
     fn default() -> Self {
         let view = View {
-            vm_id: String::new(),
-            epoch: 0,
+            vm_id: None,
+            epoch: None,
             phase: Phase::Empty,
             reason: None,
             claim_fault: None,
@@ -140,7 +142,7 @@ impl StatusCache {
     pub fn update(&self, change: impl FnOnce(&mut View)) {
         let mut view = self.view();
         change(&mut view);
-        exit::note(&view.vm_id, view.epoch, view.shown().0);
+        exit::note(view.vm_id, view.epoch, view.shown().0);
         self.1.notify_waiters();
     }
 

@@ -118,11 +118,11 @@ pub(crate) fn no_key() -> io::Error {
 pub struct KeyService(Option<ClusterKey>);
 
 impl KeyService {
-    /// `key` is the cluster's 32-byte key, or empty if there is none.
-    pub fn new(key: &[u8]) -> io::Result<Self> {
+    /// `key` is the cluster's 32-byte key.
+    pub fn new(key: Option<&[u8]>) -> io::Result<Self> {
+        let Some(key) = key else { return Ok(Self(None)) };
         match key.try_into() {
             Ok(key) => Ok(Self(Some(ClusterKey(key)))),
-            Err(_) if key.is_empty() => Ok(Self(None)),
             Err(_) => Err(io::Error::new(
                 io::ErrorKind::InvalidInput,
                 format!("the key for state files has {} bytes; give 32, or none", key.len()),
@@ -167,7 +167,7 @@ mod tests {
     #[test]
     fn a_jailer_gives_keys_only_for_granted_vms() {
         let [ours, other] = [1, 2].map(|id| VmId::from_uuid(uuid::Uuid::from_u128(id)));
-        let (key, service) = (ClusterKey([5; 32]), KeyService::new(&[5; 32]).unwrap());
+        let (key, service) = (ClusterKey([5; 32]), KeyService::new(Some(&[5; 32])).unwrap());
         let grants = Grants { keys_of: vec![ours], ..Grants::default() };
         let ask = |vm, derivation| match service.serve(
             &grants,
@@ -186,6 +186,6 @@ mod tests {
         assert_eq!(ask(ours, Derivation::Unmask(masked)).unwrap().1, [9; 32]);
         let of_other = key.derive(other, Derivation::Mask([9; 32])).unwrap();
         assert_eq!(ask(ours, Derivation::Unmask(of_other)), None);
-        assert!(KeyService::new(&[5; 31]).is_err());
+        assert!(KeyService::new(Some(&[5; 31])).is_err());
     }
 }

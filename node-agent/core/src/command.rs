@@ -1,5 +1,7 @@
 //! The controller's commands as values, the actions that the agent takes for them, and their outcomes.
 
+use std::num::NonZeroU64;
+
 use bellwether_types::{Arbiter, BootId, Epoch, Handover, PausePromise, StateFileRef, VmId};
 
 use crate::refusal::Refusal;
@@ -93,8 +95,8 @@ impl AgentCommand {
 pub struct Stamped {
     /// The Raft term of the leader.
     pub term: u64,
-    /// The task that issued the command; 0 for none.
-    pub task: u64,
+    /// The task that issued the command, if any.
+    pub task: Option<NonZeroU64>,
     pub epoch: Epoch,
     /// The boot ID of the host at the time when the leader issued the command.
     pub boot: BootId,
@@ -102,6 +104,11 @@ pub struct Stamped {
 }
 
 impl Stamped {
+    /// The task's number in the form of messages, file names and claims, which have 0 for none.
+    pub fn task_number(&self) -> u64 {
+        self.task.map_or(0, NonZeroU64::get)
+    }
+
     /// Refuses a command that was meant for another boot of this host. Such a command may be for an epoch that this
     /// node has already released. The floor cannot detect that, because a reboot erases it (docs/dev/model.md,
     /// `CommandsWithoutBoot`).

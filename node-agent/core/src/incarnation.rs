@@ -3,7 +3,7 @@
 use std::fmt;
 
 use bellwether_types::{
-    Arbiter, Balloon, Epoch, FencingMethod, Handover, PausePromise, StandbyReport,
+    Arbiter, Balloon, Epoch, FencingMethod, Handover, PausePromise, StandbyReport, VmmReason,
 };
 
 use crate::command::{ActivateTimings, SealedState};
@@ -87,10 +87,11 @@ impl VmmState {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct VmmReport {
     pub state: VmmState,
-    /// 0 until a Lock or Start has given the VMM an epoch.
-    pub epoch: Epoch,
+    /// `None` until a Lock or Start has given the VMM an epoch.
+    pub epoch: Option<Epoch>,
     pub locked: bool,
-    pub reason: String,
+    /// Why the guest is paused or has ended, or a warning about a running guest.
+    pub reason: Option<String>,
     pub memory_loaded_bytes: u64,
     pub memory_total_bytes: u64,
     /// A guest agent is listening.
@@ -104,6 +105,13 @@ pub struct VmmReport {
     /// How the VMM can be fenced; `None` until it holds a claim.
     pub fencing: Option<FencingMethod>,
     pub standby: Option<StandbyReport>,
+}
+
+impl VmmReport {
+    /// Whether the VMM's reason has this code.
+    pub fn has_reason(&self, code: VmmReason) -> bool {
+        self.reason.as_deref().map(VmmReason::of) == Some(code)
+    }
 }
 
 /// One VMM process of one VM.
@@ -129,8 +137,8 @@ pub struct Incarnation {
     pub claiming: Option<Epoch>,
     /// A command got no reply, so the VMM's status must be read before the next one.
     pub uncertain: bool,
-    /// Why the process ended.
-    pub reason: String,
+    /// Why the process ended, once that is known.
+    pub reason: Option<String>,
     pub prepare_us: u64,
     pub load_us: u64,
     pub activated: Option<ActivateTimings>,
@@ -159,7 +167,7 @@ impl Incarnation {
             start_lost: false,
             claiming: None,
             uncertain: false,
-            reason: String::new(),
+            reason: None,
             prepare_us: 0,
             load_us: 0,
             activated: None,
@@ -200,7 +208,7 @@ impl Incarnation {
         self.phase = Phase::Ended;
         self.locked = false;
         self.uncertain = false;
-        self.reason = reason.to_owned();
+        self.reason = Some(reason.to_owned());
     }
 
     /// Whether the guest's state is unknown: it may have run, and the VMM has not reported its status yet.
@@ -236,11 +244,14 @@ impl Incarnation {
         // Accept a higher epoch only if a claim back asked for it; the request may have reached the VMM although the
         // reply was lost. Any other higher epoch is bogus, and accepting it would let the VMM survive the release of
         // its real epoch.
-        let was_asked = self.claiming.is_some_and(|asked| report.epoch <= asked);
-        if was_asked && report.epoch > self.epoch && self.may_have_run {
+        if let Some(reported) = report.epoch
+            && self.claiming.is_some_and(|asked| reported <= asked)
+            && reported > self.epoch
+            && self.may_have_run
+        {
             self.claimed_from = Some(self.epoch);
-            self.claiming = self.claiming.filter(|epoch| *epoch > report.epoch);
-            self.epoch = report.epoch;
+            self.claiming = self.claiming.filter(|epoch| *epoch > reported);
+            self.epoch = reported;
         }
         self.sealed = match report.state {
             VmmState::Sealed => report.sealed.clone().or(self.sealed.take()),

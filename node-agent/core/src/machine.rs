@@ -40,6 +40,8 @@
 //! - The highest number of a task that sealed the VM is kept too. Otherwise a late Seal from a finished task would
 //!   stop the guest, and nothing would resume it.
 
+use std::num::NonZeroU64;
+
 use bellwether_types::{Arbiter, Epoch, VmId};
 
 use crate::command::{Action, AgentCommand, Answer, Outcome, Stamped};
@@ -51,8 +53,8 @@ use crate::refusal::Refusal;
 pub struct Durable {
     pub floor: Epoch,
     pub term: u64,
-    /// The highest task number for which a Seal or a PreCopy was admitted; 0 for none.
-    pub seal_task: u64,
+    /// The highest task number for which a Seal or a PreCopy was admitted.
+    pub seal_task: Option<NonZeroU64>,
     /// The last incarnation that was released, so that a repeated release gets the same reply.
     pub released: Option<Released>,
 }
@@ -262,7 +264,8 @@ impl Machine {
     }
 
     fn ended_refusal(&self, order: &'static str, current: &Incarnation) -> Refusal {
-        Refusal::Ended { vm: self.vm, order, epoch: current.epoch, reason: current.reason.clone() }
+        let reason = current.reason.clone().unwrap_or_default();
+        Refusal::Ended { vm: self.vm, order, epoch: current.epoch, reason }
     }
 
     fn admit_on_current(
@@ -432,9 +435,12 @@ impl Machine {
 
     /// Refuses a delayed command from a task that has finished.
     fn check_task(&self, stamped: &Stamped) -> Result<(), Refusal> {
-        let (task, seen) = (stamped.task, self.durable.seal_task);
+        let (Some(task), Some(seen)) = (stamped.task, self.durable.seal_task) else {
+            return Ok(());
+        };
         let order = stamped.order.word();
-        if writes_state(&stamped.order) && task != 0 && task < seen {
+        if writes_state(&stamped.order) && task < seen {
+            let (task, seen) = (task.get(), seen.get());
             Err(Refusal::OldTask { vm: self.vm, order, epoch: stamped.epoch, task, seen })
         } else {
             Ok(())

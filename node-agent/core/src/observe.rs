@@ -17,7 +17,7 @@ pub struct Observation {
     pub epoch: Epoch,
     pub arbiter: Arbiter,
     pub state: VmState,
-    pub reason: String,
+    pub reason: Option<String>,
     pub memory_loaded_bytes: u64,
     pub memory_total_bytes: u64,
     /// A guest agent is listening.
@@ -44,20 +44,20 @@ impl Observation {
 /// Builds the observation of an incarnation from its phase and its VMM's last status, if there is one.
 pub fn observe(incarnation: &Incarnation, report: Option<&VmmReport>) -> Observation {
     let (state, reason) = match incarnation.phase {
-        _ if incarnation.is_unknown() => (VmState::Unknown, STATE_NOT_REPORTED.to_owned()),
-        Phase::Preparing | Phase::Prepared | Phase::Locked => (VmState::Starting, String::new()),
-        Phase::Loaded => (VmState::Restoring, String::new()),
-        Phase::Activating if incarnation.loaded.is_some() => (VmState::Restoring, String::new()),
-        Phase::Activating => (VmState::Starting, String::new()),
+        _ if incarnation.is_unknown() => (VmState::Unknown, Some(STATE_NOT_REPORTED.to_owned())),
+        Phase::Preparing | Phase::Prepared | Phase::Locked => (VmState::Starting, None),
+        Phase::Loaded => (VmState::Restoring, None),
+        Phase::Activating if incarnation.loaded.is_some() => (VmState::Restoring, None),
+        Phase::Activating => (VmState::Starting, None),
         Phase::Active => active(report),
-        Phase::Sealing => (VmState::Saving, String::new()),
-        Phase::Sealed => (VmState::Saved, String::new()),
-        Phase::Releasing => (VmState::Stopping, String::new()),
+        Phase::Sealing => (VmState::Saving, None),
+        Phase::Sealed => (VmState::Saved, None),
+        Phase::Releasing => (VmState::Stopping, None),
         // The guest has not run since the seal, so the file holds the VM's current state.
         Phase::Ended if incarnation.sealed.is_some() => {
             (VmState::Saved, incarnation.reason.clone())
         }
-        Phase::Ended => (exit_state(&incarnation.reason), incarnation.reason.clone()),
+        Phase::Ended => (exit_state(incarnation.reason.as_deref()), incarnation.reason.clone()),
     };
     Observation {
         epoch: incarnation.epoch,
@@ -73,14 +73,14 @@ pub fn observe(incarnation: &Incarnation, report: Option<&VmmReport>) -> Observa
     }
 }
 
-fn active(report: Option<&VmmReport>) -> (VmState, String) {
+fn active(report: Option<&VmmReport>) -> (VmState, Option<String>) {
     match report {
         // Another VMM has taken the claim, so this guest will never run again. The leader may still list this VMM as
         // the runner, if the result of that takeover never reached it. Report a failure, so that the controllers
         // restart the VM.
         Some(report)
             if report.state == VmmState::Paused
-                && VmmReason::of(&report.reason) == VmmReason::ClaimLostPermanently =>
+                && report.has_reason(VmmReason::ClaimLostPermanently) =>
         {
             (VmState::Failed, report.reason.clone())
         }
@@ -89,19 +89,22 @@ fn active(report: Option<&VmmReport>) -> (VmState, String) {
         }
         // The guest has stopped, and the process is about to exit.
         Some(report) if report.state == VmmState::Exited => {
-            (exit_state(&report.reason), report.reason.clone())
+            (exit_state(report.reason.as_deref()), report.reason.clone())
         }
         // For a running guest, `reason` holds the VMM's warning, if any.
         Some(report) if report.state == VmmState::Running => {
             (VmState::Running, report.reason.clone())
         }
-        _ => (VmState::Running, String::new()),
+        _ => (VmState::Running, None),
     }
 }
 
 /// Whether an exit for this reason is an orderly stop or a failure.
-pub fn exit_state(reason: &str) -> VmState {
-    if CLEAN_EXITS.contains(&VmmReason::of(reason)) { VmState::Stopped } else { VmState::Failed }
+pub fn exit_state(reason: Option<&str>) -> VmState {
+    match reason {
+        Some(reason) if CLEAN_EXITS.contains(&VmmReason::of(reason)) => VmState::Stopped,
+        _ => VmState::Failed,
+    }
 }
 
 #[cfg(test)]
@@ -142,9 +145,9 @@ mod tests {
     fn paused(reason: &str) -> VmmReport {
         VmmReport {
             state: VmmState::Paused,
-            epoch: Epoch(3),
+            epoch: Some(Epoch(3)),
             locked: false,
-            reason: reason.into(),
+            reason: Some(reason.into()),
             memory_loaded_bytes: 0,
             memory_total_bytes: 0,
             guest_agent: false,
@@ -192,7 +195,7 @@ mod tests {
             ("killed", VmState::Failed),
             ("", VmState::Failed),
         ] {
-            let ended = Incarnation { reason: reason.into(), ..in_phase(Phase::Ended) };
+            let ended = Incarnation { reason: Some(reason.into()), ..in_phase(Phase::Ended) };
             assert_eq!(observe(&ended, None).state, state, "{reason}");
         }
     }

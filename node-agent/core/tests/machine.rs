@@ -3,6 +3,7 @@
 //! that two VMMs never run the VM at once (invariant 1 in `ARCHITECTURE.md`).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU64;
 
 use bellwether_agent_core::{
     Action, ActivateTimings, AdmissionState, AgentCommand, Answer, Durable, Incarnation, Machine,
@@ -87,9 +88,9 @@ impl World {
         let process = self.processes.get(&self.home)?;
         Some(VmmReport {
             state: process.state,
-            epoch: process.epoch,
+            epoch: if process.epoch == Epoch(0) { None } else { Some(process.epoch) },
             locked: process.locked,
-            reason: String::new(),
+            reason: None,
             memory_loaded_bytes: 0,
             memory_total_bytes: 0,
             guest_agent: false,
@@ -376,7 +377,7 @@ fn stamped() -> impl Strategy<Value = Stamped> {
     let term = prop_oneof![8 => Just(3_u64), 1 => 1_u64..5];
     (term, 0_u64..5, orders()).prop_map(|(term, epoch, order)| Stamped {
         term,
-        task: 0,
+        task: None,
         epoch: Epoch(epoch),
         boot: boot(),
         order,
@@ -432,7 +433,7 @@ proptest! {
                 other => other,
             });
         }
-        let newest = Stamped { term: late.term + 1, epoch: Epoch(9), boot: boot(), order: AgentCommand::Pause, task: 0 };
+        let newest = Stamped { term: late.term + 1, epoch: Epoch(9), boot: boot(), order: AgentCommand::Pause, task: None };
         world.step(&Step::Order(newest, Completion::Works));
         let before = world.machine.clone();
         let answer = world.step(&Step::Order(late, Completion::Works));
@@ -443,7 +444,8 @@ proptest! {
 }
 
 fn send_command(machine: &mut Machine, epoch: u64, order: AgentCommand) -> Result<Action, Refusal> {
-    machine.admit(&Stamped { term: 1, task: 0, epoch: Epoch(epoch), boot: boot(), order }, HEALTHY)
+    machine
+        .admit(&Stamped { term: 1, task: None, epoch: Epoch(epoch), boot: boot(), order }, HEALTHY)
 }
 
 fn prepare() -> AgentCommand {
@@ -455,7 +457,7 @@ fn load(hash: u8) -> AgentCommand {
 }
 
 fn carry_out(world: &mut World, epoch: u64, order: AgentCommand) -> Answer {
-    let stamped = Stamped { term: 1, task: 0, epoch: Epoch(epoch), boot: boot(), order };
+    let stamped = Stamped { term: 1, task: None, epoch: Epoch(epoch), boot: boot(), order };
     let answer = world.step(&Step::Order(stamped.clone(), Completion::Works));
     answer.unwrap_or_else(|| panic!("{stamped:?} has no answer")).expect("the command is admitted")
 }
@@ -517,8 +519,13 @@ fn restarted_agent_finishes_an_interrupted_release() {
     let mut world = World::new();
     carry_out(&mut world, 1, prepare());
     carry_out(&mut world, 1, BOOT_UP);
-    let release =
-        Stamped { term: 1, task: 0, epoch: Epoch(1), boot: boot(), order: AgentCommand::Release };
+    let release = Stamped {
+        term: 1,
+        task: None,
+        epoch: Epoch(1),
+        boot: boot(),
+        order: AgentCommand::Release,
+    };
     assert_eq!(world.machine.admit(&release, HEALTHY), Ok(Action::Release));
     world.persist();
     world.step(&Step::AgentCrashes);
@@ -529,7 +536,7 @@ fn restarted_agent_finishes_an_interrupted_release() {
 fn refused_start_is_reported_as_never_ran_even_after_an_agent_restart() {
     let mut world = World::new();
     carry_out(&mut world, 1, prepare());
-    let activate = Stamped { term: 1, task: 0, epoch: Epoch(1), boot: boot(), order: BOOT_UP };
+    let activate = Stamped { term: 1, task: None, epoch: Epoch(1), boot: boot(), order: BOOT_UP };
     world.step(&Step::Order(activate.clone(), Completion::Fails));
     assert!(world.processes.is_empty());
     world.step(&Step::AgentCrashes);
@@ -541,7 +548,7 @@ fn refused_start_is_reported_as_never_ran_even_after_an_agent_restart() {
 fn unanswered_start_is_not_reported_as_never_ran() {
     let mut world = World::new();
     carry_out(&mut world, 1, prepare());
-    let activate = Stamped { term: 1, task: 0, epoch: Epoch(1), boot: boot(), order: BOOT_UP };
+    let activate = Stamped { term: 1, task: None, epoch: Epoch(1), boot: boot(), order: BOOT_UP };
     world.step(&Step::Order(activate.clone(), Completion::UndoneUnanswered));
     // The first start got no reply, so the refusal of a later start does not prove that the guest never ran. That holds
     // both for the same agent and for a restarted one.
@@ -565,7 +572,7 @@ fn activation_needs_recent_contact_and_under_the_lease_arbiter_a_live_lease() {
         let mut machine = Machine::new(vm(), Durable::default());
         let order = Stamped {
             term: 1,
-            task: 0,
+            task: None,
             epoch: Epoch(1),
             boot: boot(),
             order: AgentCommand::Prepare { arbiter },
@@ -583,7 +590,8 @@ fn repeated_load_succeeds_after_a_lost_reply() {
     for between in [Step::StatusSeen, Step::AgentCrashes] {
         let mut world = World::new();
         carry_out(&mut world, 1, prepare());
-        let stamped = Stamped { term: 1, task: 0, epoch: Epoch(1), boot: boot(), order: load(1) };
+        let stamped =
+            Stamped { term: 1, task: None, epoch: Epoch(1), boot: boot(), order: load(1) };
         world.step(&Step::Order(stamped, Completion::DoneUnanswered));
         world.step(&between);
         let again = send_command(&mut world.machine, 1, load(1));
@@ -598,7 +606,7 @@ fn unanswered_load_blocks_loading_another_file() {
     let mut world = World::new();
     carry_out(&mut world, 1, prepare());
     let load =
-        |hash| Stamped { term: 1, task: 0, epoch: Epoch(1), boot: boot(), order: load(hash) };
+        |hash| Stamped { term: 1, task: None, epoch: Epoch(1), boot: boot(), order: load(hash) };
     world.step(&Step::Order(load(1), Completion::Fails));
     world.step(&Step::Order(load(2), Completion::UndoneUnanswered));
     world.step(&Step::StatusSeen);
@@ -614,8 +622,13 @@ fn delayed_seal_from_an_older_task_is_refused() {
     let mut world = World::new();
     carry_out(&mut world, 1, prepare());
     carry_out(&mut world, 1, BOOT_UP);
-    let seal =
-        |task| Stamped { term: 1, task, epoch: Epoch(1), boot: boot(), order: AgentCommand::Seal };
+    let seal = |task| Stamped {
+        term: 1,
+        task: NonZeroU64::new(task),
+        epoch: Epoch(1),
+        boot: boot(),
+        order: AgentCommand::Seal,
+    };
     world.step(&Step::Order(seal(4), Completion::Fails));
     for between in [Step::StatusSeen, Step::AgentCrashes] {
         world.step(&between);
@@ -631,8 +644,13 @@ fn delayed_seal_from_an_older_task_is_refused() {
 #[test]
 fn higher_term_seen_by_the_node_refuses_older_commands() {
     let mut machine = Machine::new(vm(), Durable::default());
-    let stamped =
-        Stamped { term: 4, task: 0, epoch: Epoch(1), boot: boot(), order: AgentCommand::Release };
+    let stamped = Stamped {
+        term: 4,
+        task: None,
+        epoch: Epoch(1),
+        boot: boot(),
+        order: AgentCommand::Release,
+    };
     let refused = machine.admit(&stamped, AdmissionState { term: 5, ..HEALTHY });
     assert!(matches!(refused, Err(Refusal::OldTerm { seen: 5, .. })), "{refused:?}");
     assert_eq!(refused.unwrap_err().kind(), RefusalKind::Passing);
@@ -644,8 +662,13 @@ fn vmm_exit_completes_a_release_that_timed_out() {
     let mut world = World::new();
     carry_out(&mut world, 1, prepare());
     carry_out(&mut world, 1, BOOT_UP);
-    let release =
-        Stamped { term: 1, task: 0, epoch: Epoch(1), boot: boot(), order: AgentCommand::Release };
+    let release = Stamped {
+        term: 1,
+        task: None,
+        epoch: Epoch(1),
+        boot: boot(),
+        order: AgentCommand::Release,
+    };
     world.step(&Step::Order(release.clone(), Completion::UndoneUnanswered));
     assert!(world.machine.is_releasing());
     // Suppose that the VMM exits, but the release cannot be completed because the floor cannot be persisted. The phase
@@ -694,7 +717,7 @@ fn sealed_file_is_not_reported_if_the_guest_may_have_resumed() {
         for crash in [true, false] {
             let mut world = sealed_world();
             let order = AgentCommand::ClaimBack { sealed_epoch: Epoch(1) };
-            let back = Stamped { term: 1, task: 0, epoch: Epoch(2), boot: boot(), order };
+            let back = Stamped { term: 1, task: None, epoch: Epoch(2), boot: boot(), order };
             world.step(&Step::Order(back, completion));
             world.step(&Step::VmmDies);
             if crash {
@@ -710,7 +733,7 @@ fn sealed_file_is_not_reported_if_the_guest_may_have_resumed() {
 fn file_sealed_after_an_unanswered_claim_back_is_reported() {
     let mut world = sealed_world();
     let order = AgentCommand::ClaimBack { sealed_epoch: Epoch(1) };
-    let back = Stamped { term: 1, task: 0, epoch: Epoch(2), boot: boot(), order };
+    let back = Stamped { term: 1, task: None, epoch: Epoch(2), boot: boot(), order };
     world.step(&Step::Order(back, Completion::DoneUnanswered));
     world.step(&Step::StatusSeen);
     carry_out(&mut world, 2, AgentCommand::Seal);
@@ -722,7 +745,13 @@ fn file_sealed_after_an_unanswered_claim_back_is_reported() {
 fn pre_copy_keeps_the_guest_active_and_refuses_older_tasks() {
     let mut world = World::new();
     carry_out(&mut world, 1, prepare());
-    let stamped = |task, order| Stamped { term: 1, task, epoch: Epoch(1), boot: boot(), order };
+    let stamped = |task, order| Stamped {
+        term: 1,
+        task: NonZeroU64::new(task),
+        epoch: Epoch(1),
+        boot: boot(),
+        order,
+    };
     let refused = world.machine.admit(&stamped(4, AgentCommand::PreCopy), HEALTHY);
     assert!(matches!(refused, Err(Refusal::WrongPhase { .. })), "{refused:?}");
     assert_eq!(
@@ -756,7 +785,7 @@ fn a_vmm_that_reports_an_epoch_it_was_not_given_is_still_released() {
     let mut world = World::new();
     carry_out(&mut world, 5, prepare());
     carry_out(&mut world, 5, BOOT_UP);
-    let report = VmmReport { epoch: Epoch(6), ..world.report().unwrap() };
+    let report = VmmReport { epoch: Some(Epoch(6)), ..world.report().unwrap() };
     world.machine.see(&report);
     assert_eq!(world.machine.current().unwrap().epoch, Epoch(5));
     assert_eq!(send_command(&mut world.machine, 5, AgentCommand::Release), Ok(Action::Release));

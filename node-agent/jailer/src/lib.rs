@@ -36,8 +36,9 @@ pub struct Plan {
     pub arguments: Vec<OsString>,
     /// The file with the child's grants.
     pub grants: PathBuf,
-    /// The cluster's key for state files; empty for none.
-    pub state_key: Vec<u8>,
+    /// The cluster's key for state files.
+    #[serde(with = "empty_for_none")]
+    pub state_key: Option<Vec<u8>>,
     pub group: Option<Group>,
     /// Whether to start a new session, so that signals to the agent's session or terminal reach neither the jailer nor
     /// its child.
@@ -45,6 +46,20 @@ pub struct Plan {
     /// Whether the jailer's standard error is a log file, opened for appending, whose size must be limited. The child's
     /// stdout and stderr then go through a pipe, which the jailer copies to the log.
     pub limits_log: bool,
+}
+
+/// On the socket, a plan without a key has an empty one.
+mod empty_for_none {
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    pub fn serialize<S: Serializer>(key: &Option<Vec<u8>>, to: S) -> Result<S::Ok, S::Error> {
+        key.as_deref().unwrap_or_default().serialize(to)
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<u8>>, D::Error> {
+        let key = Vec::<u8>::deserialize(from)?;
+        Ok(if key.is_empty() { None } else { Some(key) })
+    }
 }
 
 /// A jailer's reply to its [`Plan`].

@@ -112,7 +112,7 @@ fn server(plan: &Plan, is_runner: bool) -> io::Result<Server> {
         .with(Service::Host, Arc::new(HostService))
         .with(Service::Taps, Arc::new(TapService))
         .with(Service::Lease, Arc::new(PageService::default()));
-    Ok(server.with(Service::Keys, Arc::new(KeyService::new(&plan.state_key)?)))
+    Ok(server.with(Service::Keys, Arc::new(KeyService::new(plan.state_key.as_deref())?)))
 }
 
 fn report(agent: &UnixStream, report: &Report) {

@@ -114,7 +114,7 @@ impl<'a> Intruder<'a> {
             program: program(),
             arguments: arguments.iter().map(|it| (*it).into()).collect(),
             grants: host.at("home/grants.json"),
-            state_key: vec![5; 32],
+            state_key: Some(vec![5; 32]),
             group: None,
             own_session: false,
             limits_log: false,

@@ -77,13 +77,13 @@ pub fn launch(node: &Node, job: &mut v1::MoverJob) -> io::Result<(Launched, Opti
     Ok((Launched::hold(spawned.jailer, Some(spawned.pid))?, Some(file)))
 }
 
-fn take_state_key(job: &mut v1::MoverJob) -> Vec<u8> {
+fn take_state_key(job: &mut v1::MoverJob) -> Option<Vec<u8>> {
     match &mut job.kind {
         Some(
             mover_job::Kind::Mirror(v1::MirrorJob { state_key, .. })
             | mover_job::Kind::Receive(v1::ReceiveJob { state_key, .. }),
-        ) => std::mem::take(state_key),
-        _ => Vec::new(),
+        ) if !state_key.is_empty() => Some(std::mem::take(state_key)),
+        _ => None,
     }
 }
 
@@ -152,7 +152,7 @@ mod tests {
                 .map(|kind| v1::MoverJob { kind: Some(kind), ..<_>::default() })
         };
         let mut with_key = jobs(vec![7; 32]);
-        with_key.iter_mut().for_each(|job| assert_eq!(take_state_key(job), [7; 32]));
+        with_key.iter_mut().for_each(|job| assert_eq!(take_state_key(job), Some(vec![7; 32])));
         assert_eq!(with_key, jobs(Vec::new()));
     }
 }

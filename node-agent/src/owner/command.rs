@@ -72,7 +72,7 @@ pub enum Details {
 pub struct Prepare {
     pub spec: v1::VmSpec,
     pub storage: PathBuf,
-    pub state_key: Secret,
+    pub state_key: Option<Secret>,
     pub processor: Option<v1::Processor>,
     pub generation_id: Vec<u8>,
     /// The rate limit for loading the guest's memory in the background; 0 for no limit.

@@ -3,12 +3,11 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use bellwether_agent_core::Stamped;
 use bellwether_agent_steps::{Code, Failure};
 use bellwether_claim::{Claim, ClaimRecord, claim_path, console_log};
 use bellwether_proto::v1;
 use bellwether_proto::v1::mirror_disk_request::Verb;
-use bellwether_types::{ClusterId, Epoch, VmId};
+use bellwether_types::{ClusterId, VmId};
 
 use super::{Command, Details, Reply, VmHost};
 use crate::recovery::moves;
@@ -27,7 +26,8 @@ pub(super) async fn remove_state(
     let Details::RemoveState { storage, purge, kept } = &command.details else {
         return Err(command.without_details());
     };
-    let Stamped { epoch: up_to, task, .. } = command.stamped;
+    let up_to = command.stamped.epoch;
+    let task = command.stamped.task_number();
     let (vm, root, purge, kept) = (host.vm, storage.clone(), *purge, kept.clone());
     let (node, boot_id) = (host.node.id, host.node.boot_id);
     let ours = ClaimRecord { vm_id: vm, epoch: up_to, node, boot_id, nonce: task };
@@ -88,7 +88,10 @@ fn remove_claim(path: &Path, ours: ClaimRecord) -> Result<bool, StorageError> {
     // Failed attempts to run the VM may have left a higher epoch in the claim than the VM has. Use an epoch that the
     // claim accepts; only taking the lock matters here.
     let stored = Claim::peek(path).ok().and_then(|view| view.record).map(|record| record.epoch);
-    let epoch = ours.epoch.max(stored.map_or(Epoch(0), Epoch::next));
+    let epoch = match stored {
+        Some(stored) => ours.epoch.max(stored.next()),
+        None => ours.epoch,
+    };
     let removed = Claim::acquire(path, ClaimRecord { epoch, ..ours }).and_then(Claim::remove);
     removed.map(|()| true).map_err(StorageError::Claim)
 }

@@ -31,7 +31,7 @@ pub struct VmHost {
     pub(super) node: Arc<Node>,
     pub(super) vm: VmId,
     pub(super) body: Option<Body>,
-    releases: watch::Receiver<LastRelease>,
+    releases: watch::Receiver<Option<LastRelease>>,
     made_at: Instant,
     /// The target of the latest disk move, once it has been checked and granted.
     pub(super) move_target: Mutex<String>,
@@ -45,7 +45,7 @@ impl VmHost {
         }
     }
 
-    pub fn new(node: Arc<Node>, vm: VmId, releases: watch::Receiver<LastRelease>) -> Self {
+    pub fn new(node: Arc<Node>, vm: VmId, releases: watch::Receiver<Option<LastRelease>>) -> Self {
         let (made_at, move_target) = (Instant::now(), Mutex::default());
         Self { node, vm, body: None, releases, made_at, move_target }
     }
@@ -279,7 +279,7 @@ impl Host for VmHost {
         let mut client = self.connection()?.client();
         let request = v1::SaveRequest {
             directory: storage::state_dir(command.storage()?).display().to_string(),
-            generation: command.stamped.task,
+            generation: command.stamped.task_number(),
             compress: matches!(command.details, Details::Seal { compress: true, .. }),
         };
         let saved = self.call(&command.stamped, at_most, client.save(request)).await;
@@ -316,7 +316,7 @@ impl Host for VmHost {
     async fn pass_on(&self, command: &Command) -> Result<Done<Reply>, Failure> {
         let order = &command.stamped;
         if let Details::PreCopy { storage, checkpoint: true, .. } = &command.details {
-            let path = storage::checkpoint_dir(storage, self.vm, order.task);
+            let path = storage::checkpoint_dir(storage, self.vm, order.task_number());
             files::on_storage(storage, move || storage::make_dir(&path)).await?;
         }
         let vmm = self.connection()?;

@@ -82,7 +82,7 @@ async fn next(host: &VmHost, inbox: &mut mpsc::Receiver<Message>, tick: &mut Int
 
 async fn serve(owner: &mut Owner, Message { command, reply }: Message) {
     let order = &command.stamped.order;
-    let (vm, epoch, task) = (owner.host.vm, command.stamped.epoch, command.stamped.task);
+    let (vm, epoch, task) = (owner.host.vm, command.stamped.epoch, command.stamped.task_number());
     failpoints::pass(order, "before").await;
     let result = owner.execute_command(&command).await;
     match &result {

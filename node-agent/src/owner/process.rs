@@ -41,7 +41,7 @@ pub(super) async fn create(
         arbiter: arbiter.as_str().to_owned(),
         lease_path: host.node.runtime.home(host.vm, epoch).lease_page().display().to_string(),
         serial_path: String::new(),
-        state_key: start.state_key(&host.node),
+        state_key: start.state_key(&host.node).unwrap_or_default(),
         claim_lease_ms: 0,
         pause_ms: details.pause_ms,
         processor: processor.clone(),

@@ -107,10 +107,14 @@ impl<'a> Start<'a> {
         Ok(())
     }
 
-    /// The state file key to send in the VMM's `Create` request. It is empty for a jailed VMM, whose jailer derives a
-    /// key for each of the VM's files.
-    pub(super) fn state_key(&self, node: &Node) -> Vec<u8> {
-        if node.jail.is_on() { Vec::new() } else { self.prepare.state_key.0.clone() }
+    /// The state file key to send in the VMM's `Create` request. A jailed VMM gets none, because its jailer
+    /// derives a key for each of the VM's files.
+    pub(super) fn state_key(&self, node: &Node) -> Option<Vec<u8>> {
+        if node.jail.is_on() { None } else { self.cluster_key() }
+    }
+
+    fn cluster_key(&self) -> Option<Vec<u8>> {
+        self.prepare.state_key.as_ref().map(|key| key.0.clone())
     }
 
     pub(super) async fn give_keys(&self, host: &VmHost) -> Result<(), Failure> {
@@ -132,7 +136,7 @@ impl<'a> Start<'a> {
 
         grants::initial(node, vm, epoch, self).save(&home.grants())?;
         let group = node.jail.create_group(&home, node.boot_id, &self.limits)?;
-        node.launcher.spawn_jailed(&home, self.prepare.state_key.0.clone(), group).await
+        node.launcher.spawn_jailed(&home, self.cluster_key(), group).await
     }
 }
 

@@ -20,7 +20,6 @@ use crate::runtime_dir::RuntimeDir;
 use crate::session::NodeSession;
 use crate::status_cache::StatusCache;
 use crate::terms::Terms;
-use crate::vmm::LastRelease;
 
 fn node(dir: &std::path::Path) -> Arc<Node> {
     let boot_id = BootId::from_uuid(uuid::Uuid::from_u128(1));
@@ -56,13 +55,13 @@ fn node(dir: &std::path::Path) -> Arc<Node> {
 /// An owner task whose release has timed out while its VMM's process is still alive.
 fn releasing(node: &Arc<Node>) -> (Owner, std::process::Child) {
     let vm = VmId::from_uuid(uuid::Uuid::from_u128(3));
-    let last = LastRelease { term: 0, epoch: Epoch(0) };
-    let host = VmHost::new(Arc::clone(node), vm, watch::channel(last).1);
+    let host = VmHost::new(Arc::clone(node), vm, watch::channel(None).1);
     let mut owner = Owner::new(host, vm, Durable::default());
     let admission_state =
         bellwether_agent_core::AdmissionState { lease_live: true, contact_recent: true, term: 0 };
     let arbiter = Arbiter::Storage;
-    let stamped = |order| Stamped { term: 1, task: 0, epoch: Epoch(4), boot: node.boot_id, order };
+    let stamped =
+        |order| Stamped { term: 1, task: None, epoch: Epoch(4), boot: node.boot_id, order };
     let prepare = stamped(AgentCommand::Prepare { arbiter });
     owner.machine.admit(&prepare, admission_state).unwrap();
     owner.machine.complete(&prepare, &Outcome::Done(Answer::Prepared { prepare_us: 1 }));

@@ -29,7 +29,9 @@ pub fn of_node(node: &Node) -> anyhow::Result<v1::NodeSurvey> {
     for vm in ids_in(&node.runtime.root().join("floors"), ".json")? {
         let durable = node.runtime.floor(vm)?;
         survey.floors.insert(vm.to_string(), durable.floor.0);
-        survey.last_task = survey.last_task.max(durable.seal_task);
+        if let Some(task) = durable.seal_task {
+            survey.last_task = survey.last_task.max(task.get());
+        }
     }
     Ok(survey)
 }
@@ -40,7 +42,7 @@ fn vmm(home: &Home, record: &IncarnationRecord, seen: &Observation) -> v1::Surve
         vm_id: record.vm_id.to_string(),
         epoch: seen.epoch.0,
         state: seen.state.as_str().to_owned(),
-        reason: seen.reason.clone(),
+        reason: seen.reason.clone().unwrap_or_default(),
         may_have_run: record.may_have_run,
         sealed: match &record.sealed {
             Some(sealed) if record.claiming.is_none() => Some(sealed.into()),

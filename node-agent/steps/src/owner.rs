@@ -139,7 +139,7 @@ impl<H: Host> Owner<H> {
             it.sealed.is_none() && (it.phase == Phase::Active || it.is_unknown())
         };
         // If a disk's file was deleted or replaced, the VMM's descriptor holds the only copy of its data.
-        let has_only_copy = |it: &VmmReport| VmmReason::of(&it.reason) == VmmReason::DiskFile;
+        let has_only_copy = |it: &VmmReport| it.has_reason(VmmReason::DiskFile);
         let is_suspect = self.silence > 0
             && self.machine.current().is_some_and(runs_guest)
             && !self.report.as_ref().is_some_and(has_only_copy)
@@ -181,7 +181,7 @@ impl<H: Host> Owner<H> {
         let mut observation = observe(current, report);
         if self.silence >= SILENCE_MAX && current.phase == Phase::Active {
             observation.state = VmState::Unknown;
-            observation.reason = "the VMM does not answer".to_owned();
+            observation.reason = Some("the VMM does not answer".to_owned());
         }
         Some(observation)
     }

@@ -147,7 +147,7 @@ impl Agent {
     async fn hand_over(&self, vm: VmId, epoch: Epoch) -> Result<(), CallError> {
         for (what, details) in [(What::Seal, Details::Seal), (What::HandOver, Details::Plain)] {
             let term = self.terms.borrow().highest();
-            let stamped = Stamped { term, task: 0, epoch, boot: self.boot, order: what };
+            let stamped = Stamped { term, task: None, epoch, boot: self.boot, order: what };
             let request = Request::Order(Box::new(AgentCommand { vm, stamped, details }));
             let net = self.world.net.clone();
             net.call(self.host(), Address::Agent(self.node), request, ANSWER_MAX).await?;

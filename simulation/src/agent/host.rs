@@ -466,7 +466,7 @@ impl Host for VmHost {
     }
 
     async fn save(&self, order: &AgentCommand, at_most: Duration) -> Result<SealedState, Failure> {
-        let call = VmmCall::Save { generation: order.stamped.task };
+        let call = VmmCall::Save { generation: order.stamped.task_number() };
         match self.call(call, nanos(at_most), Some(&order.stamped)).await? {
             VmmReply::Saved { file } => Ok(SealedState::without_timings(file)),
             _ => {
@@ -498,7 +498,7 @@ impl Host for VmHost {
                 return Ok(Done::Other(CommandReply::DiskReady));
             }
         }
-        let generation = order.stamped.task;
+        let generation = order.stamped.task_number();
         if order.details == Details::Protect {
             self.call(VmmCall::Protect { generation }, CHANGE_MAX, Some(&order.stamped)).await?;
         }

@@ -75,7 +75,7 @@ impl Renewal {
             vm: *vm,
             epoch: seen.epoch,
             state: seen.state,
-            reason: seen.reason.clone(),
+            reason: seen.reason.clone().unwrap_or_default(),
             memory_loaded_bytes: seen.memory_loaded_bytes,
             memory_total_bytes: seen.memory_total_bytes,
             guest_agent: seen.guest_agent,

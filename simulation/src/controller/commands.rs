@@ -1,5 +1,6 @@
 //! Commands from the leader to agents, over the simulated network.
 
+use std::num::NonZeroU64;
 use std::path::Path;
 use std::rc::Rc;
 
@@ -243,7 +244,8 @@ impl Commands {
     ) -> Result<CommandReply, Status> {
         let at_most = if matches!(what, What::PreCopy | What::Seal) { SEAL } else { SHORT };
         let (term, task, boot) = (self.term, self.task.0, self.controller.boot_of(to.node));
-        let stamped = Stamped { term, task, epoch: to.epoch, boot, order: what };
+        let stamped =
+            Stamped { term, task: NonZeroU64::new(task), epoch: to.epoch, boot, order: what };
         send(&self.controller, to.node, AgentCommand { vm: self.vm_id, stamped, details }, at_most)
             .await
     }

@@ -212,7 +212,7 @@ impl Leader {
 impl Leadership {
     async fn order(&self, stray: Stray, order: What, details: Details) -> Result<(), CallFailed> {
         let boot = self.this.boot_of(stray.node);
-        let stamped = Stamped { term: self.term, task: 0, epoch: stray.epoch, boot, order };
+        let stamped = Stamped { term: self.term, task: None, epoch: stray.epoch, boot, order };
         let order = AgentCommand { vm: stray.vm, stamped, details };
         send(&self.this, stray.node, order, SHORT).await.map(drop).map_err(CallFailed)
     }

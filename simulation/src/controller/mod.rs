@@ -355,7 +355,7 @@ impl Controller {
         let term = self.raft.confirm().await.ok_or_else(|| not_started("no quorum"))?;
         let order = if paused { What::Pause } else { What::Resume };
         let boot = self.boot_of(runner.node);
-        let stamped = Stamped { term, task: 0, epoch: runner.epoch, boot, order };
+        let stamped = Stamped { term, task: None, epoch: runner.epoch, boot, order };
         let order = AgentCommand { vm, stamped, details: Details::Plain };
         let to = Address::Agent(runner.node);
         let request = Request::Order(Box::new(order));

@@ -89,7 +89,7 @@ impl Agent {
             let incarnation = Incarnation {
                 epoch: seen.epoch,
                 state: seen.state,
-                reason: seen.reason.clone(),
+                reason: seen.reason.clone().unwrap_or_default(),
                 may_have_run: record.may_have_run,
                 sealed: record.sealed.clone().filter(|_| record.claiming.is_none()),
                 arbiter: Some(record.arbiter),
@@ -102,7 +102,12 @@ impl Agent {
             boot_id: self.boot,
             incarnations: incarnations.collect(),
             floors: runtime.floors.iter().map(|(vm, it)| (*vm, it.floor)).collect(),
-            last_task: runtime.floors.values().map(|it| it.seal_task).max().unwrap_or(0),
+            last_task: runtime
+                .floors
+                .values()
+                .filter_map(|it| it.seal_task)
+                .max()
+                .map_or(0, u64::from),
         }
     }
 }

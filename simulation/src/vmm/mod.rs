@@ -710,11 +710,12 @@ impl Vmm {
             .sealed
             .as_ref()
             .map(|(file, _)| SealedState { file: file.clone(), timings: SaveTimings::default() });
+        let epoch = self.epoch();
         VmmReport {
             state: word,
-            epoch: self.epoch(),
+            epoch: if epoch == Epoch(0) { None } else { Some(epoch) },
             locked: state.locks.is_some(),
-            reason: state.reason.unwrap_or_default().to_owned(),
+            reason: state.reason.map(str::to_owned),
             memory_loaded_bytes: u64::from(state.memory_complete),
             memory_total_bytes: 1,
             guest_agent: false,

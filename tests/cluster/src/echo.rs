@@ -44,7 +44,7 @@ pub struct Peer(Arc<Mutex<Vec<Reply>>>);
 
 impl Peer {
     pub fn start() -> Result<Self> {
-        let (tap, replies) = (Tap::plug(BRIDGE, 0)?, Arc::default());
+        let (tap, replies) = (Tap::plug(BRIDGE, None)?, Arc::default());
         tap.set_up(true)?;
         let record = Arc::downgrade(&replies);
         thread::spawn(move || {

@@ -67,7 +67,7 @@ async fn a_cluster_of_one_gets_a_new_address_and_grows_during_a_rotation() -> Re
 
     let (token, idle) = (cluster.join_token("agent").await?, cluster.root().join("idle"));
     let address = cluster.subnet().address(14);
-    join_with(&cluster.binaries().agent, &token, &idle, "idle", address).await?;
+    join_with(&cluster.binaries().node()?.agent, &token, &idle, "idle", address).await?;
     let both = std::fs::read_to_string(idle.join("rotation.pem"))?;
     ensure!(both.matches("BEGIN CERTIFICATE").count() == 2, "the agent lacks a CA");
     ensure!(!both.contains(" KEY-----"), "the agent has a CA's key");

@@ -42,7 +42,8 @@ fn newcomer(cluster: &Cluster, name: &str) -> PathBuf {
 
 async fn join(cluster: &Cluster, token: &str, name: &str) -> Result<()> {
     let address = cluster.nodes()[0].address;
-    join_with(&cluster.binaries().agent, token, &newcomer(cluster, name), name, address).await
+    join_with(&cluster.binaries().node()?.agent, token, &newcomer(cluster, name), name, address)
+        .await
 }
 
 async fn must_not_join(cluster: &Cluster, token: &str, name: &str, words: &[&str]) -> Result<()> {

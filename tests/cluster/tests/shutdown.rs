@@ -78,7 +78,7 @@ async fn leading_host(cluster: &mut Cluster) -> Result<()> {
 /// Runs `bellwether-agent leave`, as `bellwether-leave.service` does when a host shuts down. The host stays powered on.
 async fn leave(cluster: &Cluster, host: usize) -> Result<()> {
     let node = &cluster.nodes()[host - 1];
-    let mut command = tokio::process::Command::new(&cluster.binaries().agent);
+    let mut command = tokio::process::Command::new(&cluster.binaries().node()?.agent);
     command.args(["leave", "--timeout-s", "60", "--data-dir"]).arg(node.agent_dir());
     let output = command.arg("--config").arg(node.dir().join("agent.toml")).output().await?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));

@@ -56,7 +56,7 @@ impl Host {
             epoch,
             arbiter: Arbiter::Storage,
             state,
-            reason: String::new(),
+            reason: None,
             memory_loaded_bytes: 0,
             memory_total_bytes: 0,
             guest_agent: false,

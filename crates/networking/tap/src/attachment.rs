@@ -4,6 +4,7 @@
 //! tap carries these settings in its alias, which only a privileged process can change.
 
 use std::fmt;
+use std::num::NonZeroU16;
 
 use crate::interface::{self, attribute, index_of, setting};
 use crate::{TapError, port};
@@ -11,15 +12,15 @@ use crate::{TapError, port};
 #[derive(Clone, Copy)]
 pub struct Attachment<'a> {
     pub bridge: &'a str,
-    /// The VLAN ID; 0 for none.
-    pub vlan: u16,
+    pub vlan: Option<NonZeroU16>,
     pub isolated: bool,
 }
 
-/// Formats the settings as the text that is stored in a tap's interface alias (`ifalias`).
+/// Formats the settings as the text that is stored in a tap's interface alias (`ifalias`). No VLAN is written as 0.
 impl fmt::Display for Attachment<'_> {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { bridge, vlan, isolated } = self;
+        let vlan = vlan.map_or(0, NonZeroU16::get);
         write!(formatter, "bellwether bridge={bridge} vlan={vlan} isolated={isolated}")
     }
 }
@@ -30,7 +31,7 @@ impl<'a> Attachment<'a> {
         let mut value = |key: &str| words.next()?.strip_prefix(key);
         Some(Self {
             bridge: value("bridge=")?,
-            vlan: value("vlan=")?.parse().ok()?,
+            vlan: NonZeroU16::new(value("vlan=")?.parse().ok()?),
             isolated: value("isolated=")?.parse().ok()?,
         })
     }
@@ -39,7 +40,7 @@ impl<'a> Attachment<'a> {
         if index_of(self.bridge).is_err() {
             return Err(TapError::NoBridge(self.bridge.to_owned()));
         }
-        if self.vlan != 0 && setting(self.bridge, "bridge/vlan_filtering") != Some(1) {
+        if self.vlan.is_some() && setting(self.bridge, "bridge/vlan_filtering") != Some(1) {
             return Err(TapError::NoVlans(self.bridge.to_owned()));
         }
         Ok(())
@@ -58,8 +59,8 @@ impl<'a> Attachment<'a> {
                 source,
             })?;
         }
-        if vlan != 0 {
-            let default = setting(bridge, "bridge/default_pvid").unwrap_or(0);
+        if let Some(vlan) = vlan {
+            let default = setting(bridge, "bridge/default_pvid").and_then(NonZeroU16::new);
             port::set_vlan(index, vlan, default).map_err(TapError::call(tap, "set its VLAN"))?;
         }
         if isolated {
@@ -134,7 +135,8 @@ mod tests {
         in_a_network_of_its_own("a_tap_returns_to_a_recreated_bridge_with_its_isolation", || {
             let mut nic = NicSpec::on("br0");
             nic.options.isolated = true;
-            let (tap, _down) = (Tap::of(&nic, 1).unwrap().remove(0), Tap::plug("br0", 0).unwrap());
+            let (tap, _down) =
+                (Tap::of(&nic, 1).unwrap().remove(0), Tap::plug("br0", None).unwrap());
             tap.set_up(true).unwrap();
             assert!(reattach().is_empty());
 

@@ -1,6 +1,7 @@
 //! Configures a bridge port through rtnetlink(7): its VLAN, isolation, alias and operational state.
 
 use std::io;
+use std::num::NonZeroU16;
 
 use rustix::net::{
     AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, recv, send, socket_with,
@@ -28,13 +29,14 @@ const BRIDGE_VLAN_INFO_UNTAGGED: u16 = 1 << 2;
 const ACCESS_PORT: u16 = BRIDGE_VLAN_INFO_PVID | BRIDGE_VLAN_INFO_UNTAGGED;
 
 /// Adds a port to a VLAN, and removes it from its bridge's default VLAN.
-pub fn set_vlan(port: i32, vlan: u16, bridge_default: u16) -> io::Result<()> {
-    let info = |flags, vlan| [12, IFLA_AF_SPEC, 8, IFLA_BRIDGE_VLAN_INFO, flags, vlan];
+pub fn set_vlan(port: i32, vlan: NonZeroU16, bridge_default: Option<NonZeroU16>) -> io::Result<()> {
+    let info =
+        |flags, vlan: NonZeroU16| [12, IFLA_AF_SPEC, 8, IFLA_BRIDGE_VLAN_INFO, flags, vlan.get()];
     ask(&message(RTM_SETLINK, port, info(ACCESS_PORT, vlan)))?;
-    if bridge_default == 0 || bridge_default == vlan {
-        return Ok(());
+    match bridge_default {
+        Some(default) if default != vlan => ask(&message(RTM_DELLINK, port, info(0, default))),
+        _ => Ok(()),
     }
-    ask(&message(RTM_DELLINK, port, info(0, bridge_default)))
 }
 
 /// Blocks the traffic between this port and other isolated ports.

@@ -2,6 +2,7 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Write};
+use std::num::NonZeroU16;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 
@@ -62,7 +63,8 @@ impl Tap {
             }
             return Ok((vec![tap], false));
         }
-        let attachment = Attachment { bridge: &nic.bridge, vlan: *vlan, isolated: *isolated };
+        let vlan = NonZeroU16::new(*vlan);
+        let attachment = Attachment { bridge: &nic.bridge, vlan, isolated: *isolated };
         let flags = if ends > 1 { libc::IFF_MULTI_QUEUE } else { 0 };
         // Only the first queue starts enabled. The others receive no packets until `set_in_use` enables them.
         let mut taps = vec![Self::plug_as(attachment, nic.mac, flags)?];
@@ -74,8 +76,8 @@ impl Tap {
         Ok((taps, interface::runs_stp(&nic.bridge)))
     }
 
-    /// Creates a tap and attaches it to `bridge`, in `vlan` unless that is 0. The tap stays down.
-    pub fn plug(bridge: &str, vlan: u16) -> Result<Self, TapError> {
+    /// Creates a tap and attaches it to `bridge`, in `vlan` if one is given. The tap stays down.
+    pub fn plug(bridge: &str, vlan: Option<NonZeroU16>) -> Result<Self, TapError> {
         Self::plug_as(Attachment { bridge, vlan, isolated: false }, None, 0)
     }
 

@@ -26,9 +26,17 @@ enum Answer {
     Failed(String),
 }
 
+/// The daemons that receive a command.
+#[derive(Debug)]
+pub enum Recipient {
+    Monitors,
+    /// The MDS with this name or rank.
+    Mds(String),
+}
+
 #[derive(Debug)]
 struct Call {
-    mds: String,
+    to: Recipient,
     json: String,
     reply: oneshot::Sender<Answer>,
 }
@@ -53,11 +61,11 @@ impl Connection {
         self.is_refused.load(Ordering::Relaxed)
     }
 
-    /// Sends a command to an MDS or, if `mds` is empty, to the monitors.
-    pub async fn send(&self, mds: &str, json: String) -> Result<String> {
+    /// Sends a command, and returns its output.
+    pub async fn send(&self, to: Recipient, json: String) -> Result<String> {
         let (reply, answer) = oneshot::channel();
         let call = async {
-            self.calls.send(Call { mds: mds.into(), json, reply }).await.ok()?;
+            self.calls.send(Call { to, json, reply }).await.ok()?;
             answer.await.ok()
         };
         let answer = timeout(self.timeout, call).await.ok().flatten();
@@ -69,12 +77,12 @@ impl Connection {
     }
 
     pub async fn order(&self, command: Value) -> Result<String> {
-        self.send("", command.to_string()).await
+        self.send(Recipient::Monitors, command.to_string()).await
     }
 
     /// Sends a command without arguments, and parses its output.
-    pub async fn ask<T: DeserializeOwned>(&self, mds: &str, words: &str) -> Result<T> {
-        let output = self.send(mds, json!({"prefix": words, "format": "json"}).to_string()).await?;
+    pub async fn ask<T: DeserializeOwned>(&self, to: Recipient, words: &str) -> Result<T> {
+        let output = self.send(to, json!({"prefix": words, "format": "json"}).to_string()).await?;
         serde_json::from_str(&output)
             .map_err(|error| Error::UnreadableOutput { words: words.to_owned(), error })
     }
@@ -105,7 +113,12 @@ impl Connection {
             tokio::select! {
                 Some(call) = queue.recv() => if !call.reply.is_closed() {
                     number += 1;
-                    input.write_all(format!("{}\n", json!([number, call.mds, call.json])).as_bytes()).await?;
+                    // The child process takes an empty name for the monitors.
+                    let mds = match &call.to {
+                        Recipient::Monitors => "",
+                        Recipient::Mds(name) => name,
+                    };
+                    input.write_all(format!("{}\n", json!([number, mds, call.json])).as_bytes()).await?;
                     waiting.insert(number, call.reply);
                 },
                 line = lines.next_line() => {

@@ -11,6 +11,7 @@ use serde::Deserialize;
 use serde_json::json;
 
 use super::Managed;
+use super::connection::Recipient;
 use super::keys::monitor_keyring;
 
 #[derive(Deserialize)]
@@ -30,7 +31,7 @@ impl Managed {
         let exists = self.dir.path().join(&name).exists();
         // The configuration alone never removes a monitor, because it can be old after a recovery from a lost quorum.
         let was_removed = async || {
-            let map = self.ceph.ask::<MonitorMap>("", "mon dump").await;
+            let map = self.ceph.ask::<MonitorMap>(Recipient::Monitors, "mon dump").await;
             map.is_ok_and(|map| map.mons.iter().all(|it| it.name != host))
         };
         match (self.is_monitor(), exists) {

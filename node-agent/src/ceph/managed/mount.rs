@@ -17,6 +17,7 @@ use rustix::process::Signal;
 use serde::Deserialize;
 
 use super::Managed;
+use super::connection::Recipient;
 use crate::ceph::client_at;
 use crate::ceph::command::FsDump;
 
@@ -112,7 +113,8 @@ impl Managed {
         // A client of this boot may still serve VMs, after `umount --lazy`.
         let is_of_this_boot = boot == Some(&self.node.boot_id.to_string());
         self.retire_client(if is_of_this_boot { None } else { last_client }).await?;
-        let is_served = self.ceph.ask::<FsDump>("", "fs dump").await?.serving().is_ok();
+        let is_served =
+            self.ceph.ask::<FsDump>(Recipient::Monitors, "fs dump").await?.serving().is_ok();
         if !is_served || !self.is_due(fuse).await? {
             return Ok(());
         }
@@ -145,7 +147,7 @@ impl Managed {
     async fn is_evicted(&self, client: Option<&str>) -> bool {
         let Some(address) = client else { return false };
         self.ceph
-            .ask::<Blocklisted>("", "osd dump")
+            .ask::<Blocklisted>(Recipient::Monitors, "osd dump")
             .await
             .is_ok_and(|it| it.blocklist.contains_key(address))
     }

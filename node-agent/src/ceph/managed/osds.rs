@@ -11,6 +11,7 @@ use serde::Deserialize;
 use serde_json::json;
 use uuid::Uuid;
 
+use super::connection::Recipient;
 use super::{INTERVAL, Managed};
 
 const ERASE_ATTEMPTS: usize = 5;
@@ -39,7 +40,7 @@ fn device_node(disk: &Disk) -> PathBuf {
 
 impl Managed {
     pub(super) async fn osds(&self) -> Result<Vec<Osd>> {
-        Ok(self.ceph.ask::<OsdMap>("", "osd dump").await?.osds)
+        Ok(self.ceph.ask::<OsdMap>(Recipient::Monitors, "osd dump").await?.osds)
     }
 
     async fn osd_of(&self, disk: &Disk) -> Result<Option<Osd>> {

@@ -18,6 +18,7 @@ use serde_json::{Value, json};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::connection::Recipient;
 use super::{INTERVAL, Managed};
 use crate::ceph::BLOCKLIST_S;
 use crate::ceph::command::{FsDump, Session};
@@ -121,8 +122,8 @@ impl Managed {
         let name = host_name(NodeId(host.node));
         let (osds, servers, manager) = tokio::try_join!(
             self.osds(),
-            self.ceph.ask::<FsDump>("", "fs dump"),
-            self.ceph.ask::<Value>("", "mgr stat")
+            self.ceph.ask::<FsDump>(Recipient::Monitors, "fs dump"),
+            self.ceph.ask::<Value>(Recipient::Monitors, "mgr stat")
         )?;
         let mut ids = Vec::new();
         for osd in &osds {
@@ -158,7 +159,8 @@ impl Managed {
 
     /// Remembers the clients' addresses, because the MDS that knows them may die together with a client.
     pub(super) async fn refresh_sessions(&self) -> Result<()> {
-        let all: Vec<Session> = self.ceph.ask(&format!("{FILE_SYSTEM}:0"), "session ls").await?;
+        let all: Vec<Session> =
+            self.ceph.ask(Recipient::Mds(format!("{FILE_SYSTEM}:0")), "session ls").await?;
         // An MDS that is replaying its journal knows no sessions yet.
         if !all.is_empty() {
             self.known.lock().sessions_read = Some(Instant::now());
@@ -200,7 +202,7 @@ impl Managed {
             return Ok(None);
         }
         // Wait for the monitors' quorum first, so that the command does not wait for it while the host comes back.
-        let servers = self.ceph.ask::<FsDump>("", "fs dump").await?;
+        let servers = self.ceph.ask::<FsDump>(Recipient::Monitors, "fs dump").await?;
         if !is_gone(quiet_ms) || (watch.is_online && !servers.awaits_clients()) {
             return Ok(None);
         }

@@ -11,6 +11,7 @@ use bellwether_types::NodeId;
 use prost::Message;
 use tonic::{Request, Response, Status};
 
+use super::connection::Recipient;
 use super::mount::check_mount_point;
 use super::peers::STALE;
 use super::{CONFIG_FILE, Managed};
@@ -46,7 +47,7 @@ impl HostManagedCeph for ManagedCephService {
         reply(
             self.0
                 .ceph
-                .send("", request.into_inner().json)
+                .send(Recipient::Monitors, request.into_inner().json)
                 .await
                 .map(|text| v1::CephOutput { text }),
         )

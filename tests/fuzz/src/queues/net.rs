@@ -29,7 +29,7 @@ impl Nic {
         host.gate.release(Hold::NotStarted);
         unit.device.connect();
         host.gate.hold(Hold::NotStarted);
-        let peer = Tap::plug("br0", 0).unwrap();
+        let peer = Tap::plug("br0", None).unwrap();
         peer.set_up(true).unwrap();
         Self { units: [unit], peer }
     }
