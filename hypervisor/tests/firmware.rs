@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 use crate::common::{Config, Console, Vmm, assert_refused, disk, loader};
+use bellwether_statefile::{AlignedBuf, CHUNK_SIZE, Expect, StateFile};
 use tempfile::tempdir;
 use tonic::Code;
 
@@ -57,6 +58,34 @@ async fn a_vm_saved_during_firmware_startup_boots_after_a_restore() {
     while source.status().await.vcpu_exits < 100 {}
     let mut target = source.moved(directory.path(), &config).await;
     assert_eq!(next_sector(&mut target.console().await).await, 1);
+}
+
+#[tokio::test]
+#[ignore = "needs a real KVM"]
+async fn the_firmware_gives_the_guest_the_smbios_uuid() {
+    const UUID: &str = "00112233-4455-6677-8899-aabbccddeeff";
+    /// SeaBIOS puts small tables into the segment that begins here.
+    const BIOS_START: u64 = 0xf_0000;
+    /// How the structure of type 1 begins, with the UUID, whose first three fields are little-endian.
+    const SYSTEM: &[u8] = b"\x01\x1b\x00\x01\x01\x02\x00\x03\
+        \x33\x22\x11\x00\x55\x44\x77\x66\x88\x99\xaa\xbb\xcc\xdd\xee\xff";
+    let directory = tempdir().unwrap();
+    let mut config = config(&bootable(directory.path()));
+    config.spec().settings.insert("smbios_uuid".into(), UUID.into());
+    let mut vmm = Vmm::running(directory.path(), &config, 1).await;
+    next_sector(&mut vmm.console().await).await;
+
+    let saved = vmm.save(directory.path(), 1).await.unwrap().file.unwrap();
+    let path = Path::new(&saved.path);
+    let found = StateFile::inspect(path).unwrap();
+    let (vm_id, epoch) = (found.header.identity.vm_id, found.header.identity.epoch);
+    let expect = Expect { vm_id, epoch, generation: None, hash: found.hash };
+    let mut chunk = AlignedBuf::new(CHUNK_SIZE as usize);
+    let file = StateFile::open(path, &expect).unwrap();
+    file.read_group(BIOS_START / CHUNK_SIZE, 1, &mut chunk).map_err(|it| it.error).unwrap();
+    let has = |bytes: &[u8]| chunk.as_slice().windows(bytes.len()).any(|it| it == bytes);
+    assert!(has(SYSTEM), "the UUID is missing");
+    assert!(has(UUID.as_bytes()), "the serial number is missing");
 }
 
 /// The disk is a compressed qcow2 image, which two guests share read-only.

@@ -186,6 +186,16 @@ fn a_file_takes_every_setting() {
 }
 
 #[test]
+fn an_empty_max_memory_leaves_max_memory_mib_in_effect() {
+    for (max_memory, expected) in [("", "2G"), ("4G", "4G")] {
+        let text = format!("max_memory = '{max_memory}'\nmax_memory_mib = 2048");
+        let file = bellwether_input::from_toml(&text).unwrap();
+        let given = given_settings(&CreateArgs::default(), &file).unwrap();
+        assert_eq!(given.get(&table::MAX_MEMORY), table::MAX_MEMORY.parse(expected).ok().as_ref());
+    }
+}
+
+#[test]
 fn an_unknown_key_is_refused_with_its_position_and_the_known_keys() {
     let refused =
         bellwether_input::from_toml::<SpecFile>("vcpus = 2\ncpu_limt = 1\n").err().unwrap();

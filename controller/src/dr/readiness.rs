@@ -222,6 +222,9 @@ pub(super) fn from_wire(
 
 #[cfg(test)]
 mod tests {
+    use bellwether_core::HardwareChange;
+    use bellwether_types::vm::settings::Assignment;
+    use bellwether_types::vm::settings::table::SMBIOS_UUID;
     use bellwether_types::{ClusterId, VmId};
 
     use super::*;
@@ -278,6 +281,32 @@ mod tests {
         assert_eq!(reported(0).as_str(), "not_ready");
         assert!(reported(0).detail().contains("machine revision 3, which VM win has"));
         assert!(reported(THIRD_REVISION).is_ready());
+    }
+
+    #[test]
+    fn a_site_that_refuses_a_present_or_pending_smbios_uuid_is_not_ready() {
+        let uuid = Assignment::named(SMBIOS_UUID.name, SMBIOS_UUID.example).unwrap();
+        let mut present = fixtures::vm(1, "win");
+        present.spec.ext.settings.insert(uuid.setting, uuid.value.clone());
+        let mut pending = fixtures::vm(1, "win");
+        pending.changes.push(HardwareChange::Setting(uuid));
+        for vm in [present, pending] {
+            let mut state = State::default();
+            state.vms.insert(vm.id, vm);
+            fixtures::add_replica(&mut state, "group", &[(1, "win")]);
+            let reported = |cluster_version| {
+                let check =
+                    v1::FailoverCheck { ready: Some(true), cluster_version, ..<_>::default() };
+                let view = v1::ReplicationView { failover: Some(check), ..<_>::default() };
+                from_wire(&state, &state.dr.replications["group"], Some(&view))
+            };
+            // Release 0.3 reports no version.
+            for older in [0, 3] {
+                assert_eq!(reported(older).as_str(), "not_ready");
+                assert!(reported(older).detail().contains("SMBIOS UUID, which VM win has"));
+            }
+            assert!(reported(SMBIOS_UUID.version).is_ready());
+        }
     }
 
     #[test]

@@ -23,6 +23,7 @@ mod hardware;
 mod maintain;
 mod managed_ceph;
 pub mod model;
+mod named_settings;
 mod packing;
 mod pc;
 mod placement;
