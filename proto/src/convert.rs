@@ -14,6 +14,7 @@ use bellwether_types::{
 
 use crate::v1;
 
+mod definition;
 mod extensions;
 mod first_release;
 mod hardware;

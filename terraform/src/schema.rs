@@ -30,6 +30,8 @@ pub enum Mode {
     Chosen,
     /// If it is left out, the cluster's value is accepted, and stays out of the state.
     Free,
+    /// Like `Free`, and it stays out of the state after an import too.
+    Given,
     /// The cluster does not return it.
     Unread,
     Output,
@@ -126,6 +128,11 @@ pub fn conform(attributes: &[Attribute], value: &Value) -> Value {
     copy(attributes, value, |_| Some(Value::Null))
 }
 
+/// An object with only those attributes that are not null.
+pub fn without_nulls(attributes: &[Attribute], value: &Value) -> Value {
+    copy(attributes, value, |_| None)
+}
+
 pub fn to_request(attributes: &[Attribute], config: &Value) -> Value {
     copy(attributes, config, |it| (it.2 == Mode::Zero).then(|| it.1.zero()))
 }
@@ -136,6 +143,7 @@ pub fn to_state(attributes: &[Attribute], prior: &Value, actual: &Value) -> Valu
         let (old, new) = (&prior[name], &actual[name]);
         let value = match kind {
             _ if mode == Mode::Unread => return (name, old.clone()),
+            _ if mode == Mode::Given && old.is_null() => Value::Null,
             _ if mode == Mode::Free && old.is_null() && !is_blank(prior) => Value::Null,
             Type::Object(inner) => {
                 Some(to_state(inner, old, new)).filter(|it| !old.is_null() || !is_blank(it)).into()

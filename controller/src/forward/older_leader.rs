@@ -121,7 +121,7 @@ pub async fn check(cluster_version: u32, request: &mut Request<Body>) -> Result<
         "/bellwether.v1.Admin/CreateVm" => |it| of_new_vm(&Message::decode(it).ok()?),
         "/bellwether.v1.Admin/SetVm" => of_set_vm,
         "/bellwether.v1.Definitions/PlanVm" | "/bellwether.v1.Definitions/DefineVm" => {
-            |it| of_settings(&v1::DefineVmRequest::decode(it).ok()?.definition?.settings)
+            of_definition
         }
         "/bellwether.v1.Machines/EditVm" => |it| of_edit(&Message::decode(it).ok()?),
         "/bellwether.v1.Machines/ProvisionVm" => |it| {
@@ -189,6 +189,13 @@ fn of_set_vm(message: &[u8]) -> Option<Feature> {
     of_settings(&hardware.settings).or(REVISIONS.if_used(hardware.needs_revisions()))
 }
 
+fn of_definition(message: &[u8]) -> Option<Feature> {
+    let request = v1::DefineVmRequest::decode(message).ok()?;
+    let what = request.version_4_field()?;
+    let named = request.definition.and_then(|it| of_settings(&it.settings));
+    named.or(Some(Feature { what, version: NAMED_VERSION, instead: "leave it out" }))
+}
+
 /// Release 0.3 drops a map of settings. Later releases refuse the names that they do not know.
 fn of_settings(settings: &BTreeMap<String, String>) -> Option<Feature> {
     let name = settings.keys().next()?;
@@ -217,5 +224,63 @@ fn of_upload(message: &[u8]) -> Option<Feature> {
         RESUMPTION.if_used(header.offset != 0)
     } else {
         Some(CONVERSION)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bellwether_types::vm::settings::table::SMBIOS_UUID;
+    use http_body_util::Full;
+
+    use super::*;
+
+    async fn forward(version: u32, method: &str, message: &impl Message) -> Result<(), Status> {
+        let mut frame = vec![0];
+        frame.extend(u32::try_from(message.encoded_len()).unwrap().to_be_bytes());
+        frame.extend(message.encode_to_vec());
+        let body = Body::new(Full::new(prost::bytes::Bytes::from(frame)));
+        let mut request = Request::post(format!("/bellwether.v1.{method}")).body(body).unwrap();
+        check(version, &mut request).await
+    }
+
+    async fn assert_needs_version_4(what: &str, method: &str, message: &impl Message) {
+        let refusal = forward(3, method, message).await.unwrap_err();
+        let cause = format!("{what} needs cluster version 4");
+        assert!(refusal.message().starts_with(&cause), "{method}: {refusal}");
+        forward(4, method, message).await.unwrap();
+    }
+
+    fn defining(definition: v1::VmDefinition) -> v1::DefineVmRequest {
+        v1::DefineVmRequest { definition: Some(definition), ..Default::default() }
+    }
+
+    #[tokio::test]
+    async fn the_smbios_uuid_is_not_forwarded_at_cluster_version_3() {
+        let name = SMBIOS_UUID.name;
+        let settings = BTreeMap::from([(name.to_owned(), SMBIOS_UUID.example.to_owned())]);
+        let spec = v1::VmSpec { settings: settings.clone(), ..Default::default() };
+        let create = v1::CreateVmRequest { spec: Some(spec), ..Default::default() };
+        assert_needs_version_4(name, "Admin/CreateVm", &create).await;
+        let provision = v1::ProvisionRequest { vm: Some(create), ..Default::default() };
+        assert_needs_version_4(name, "Machines/ProvisionVm", &provision).await;
+        let hardware = v1::HardwareChanges { settings: settings.clone(), ..Default::default() };
+        let set = v1::SetVmRequest { hardware: Some(hardware), ..Default::default() };
+        assert_needs_version_4(name, "Admin/SetVm", &set).await;
+        let define = defining(v1::VmDefinition { settings, ..Default::default() });
+        for method in ["Definitions/PlanVm", "Definitions/DefineVm"] {
+            assert_needs_version_4(name, method, &define).await;
+        }
+    }
+
+    #[tokio::test]
+    async fn only_the_released_fields_of_a_definition_are_forwarded_at_cluster_version_3() {
+        let method = "Definitions/DefineVm";
+        let released = defining(v1::VmDefinition { vcpus: Some(2), ..Default::default() });
+        forward(3, method, &released).await.unwrap();
+        let clearing = v1::DefineVmRequest { clear: vec!["boot_order".into()], ..released };
+        assert_needs_version_4("boot_order", method, &clearing).await;
+        let disks = vec![v1::DiskDefinition { read_only: Some(false), ..Default::default() }];
+        let with_disk = defining(v1::VmDefinition { disks, ..Default::default() });
+        assert_needs_version_4("disks.read_only", method, &with_disk).await;
     }
 }

@@ -3,9 +3,9 @@
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
-use bellwether_cluster_tests::Options;
-use bellwether_cluster_tests::backup::Site;
+use bellwether_cluster_tests::backup::{SOON, Site};
 use bellwether_cluster_tests::rest::Rest;
+use bellwether_cluster_tests::{Options, process, wait_for};
 use bellwether_pki::IdentityFiles;
 use bellwether_statefile::{AlignedBuf, CHUNK_SIZE, Expect, Known, StateFile, StateKey};
 use bellwether_types::StateFileRef;
@@ -57,9 +57,38 @@ async fn seen_by_guest(site: &Site) -> Result<String> {
     Ok(parts.map(|part| bellwether_types::hex::encode(&bytes[part])).join("-"))
 }
 
+/// Kills the agent and the VMM on the VM's node, and waits until the VM runs on another node.
+async fn fail_over(site: &mut Site) -> Result<()> {
+    let cluster = &mut site.cluster;
+    let home = cluster.home_of("web").await?;
+    let mut victims = process::processes_of(cluster.node(home).dir());
+    victims.retain(|found| found.program != "bellwether-controller");
+    victims.iter().for_each(process::freeze);
+    victims.iter().for_each(process::kill);
+    wait_for("the failover", SOON, async || {
+        Ok((cluster.home_of("web").await? != home).then_some(()))
+    })
+    .await?;
+    cluster.admin().settled("web", &["running"], SOON).await?;
+    cluster.ensure_running()?;
+    cluster.wait_whole().await
+}
+
+/// Backs a new PC up, deletes it and restores it. Returns its old ID, and what the restore printed.
+async fn restore_deleted_pc(site: &Site, name: &str, options: &str) -> Result<(String, String)> {
+    let hardware = "--machine pc-1 --memory 32M --no-nic --disk size=1M";
+    site.bell(&format!("vm create {name} {hardware} {options}")).await?;
+    let id = site.cluster.admin().vm(name).await?.id;
+    site.back_up(name).await?;
+    site.bell(&format!("vm delete {name} --delete-disks --yes")).await?;
+    let answer = site.spawn(&format!("backup restore {name} --latest")).answer().await?;
+    ensure!(answer.code == 0, "{answer:?}");
+    Ok((id, answer.out + &answer.err))
+}
+
 #[tokio::test]
 async fn the_guest_sees_its_smbios_uuid_until_it_is_stopped() -> Result<()> {
-    let site = Site::without_repository(Options::patient(2)).await?;
+    let mut site = Site::without_repository(Options::patient(2)).await?;
     create(&site, &format!("--smbios-uuid {} --start", FIRST.to_uppercase())).await?;
     ensure!(seen_by_guest(&site).await? == FIRST);
     site.bell("vm checkpoint create web --name first").await?;
@@ -69,6 +98,8 @@ async fn the_guest_sees_its_smbios_uuid_until_it_is_stopped() -> Result<()> {
     ensure!(shown.contains(FIRST) && shown.contains(&format!("SMBIOS UUID {SECOND}")), "{shown}");
     site.bell("vm migrate web").await?;
     ensure!(seen_by_guest(&site).await? == FIRST, "a migration applies no pending change");
+    fail_over(&mut site).await?;
+    ensure!(seen_by_guest(&site).await? == FIRST, "a failover boots with the same UUID");
     site.bell("vm reboot web --stop --yes").await?;
     ensure!(seen_by_guest(&site).await? == SECOND);
 
@@ -98,6 +129,12 @@ async fn only_the_same_vm_keeps_its_smbios_uuid() -> Result<()> {
     site.bell("vm delete web --delete-disks --yes").await?;
     site.bell("backup restore web --latest --no-nics").await?;
     ensure!(setting(&site, "web").await?.as_deref() == Some(FIRST));
+
+    let (old_id, printed) = restore_deleted_pc(&site, "pc", "").await?;
+    ensure!(printed.contains(&format!("bell vm set pc --smbios-uuid {old_id}")), "{printed}");
+    let (_, printed) =
+        restore_deleted_pc(&site, "fixed", &format!("--smbios-uuid {SECOND}")).await?;
+    ensure!(!printed.contains("SMBIOS UUID"), "{printed}");
 
     for (uuid, cause) in [
         ("0011", "is not a uuid; write it like"),
@@ -146,7 +183,13 @@ async fn the_smbios_uuid_needs_cluster_version_4() -> Result<()> {
     let definition = json!({ "name": "web", "settings": { "smbios_uuid": FIRST } });
     let reply = rest.post("/api/v1/definitions/apply", json!({ "definition": definition })).await?;
     ensure!(reply.text.contains("cluster version 4"), "{}", reply.text);
+    let definition = json!({ "name": "web", "machine": "pc-1" });
+    let reply = rest.post("/api/v1/definitions/apply", json!({ "definition": definition })).await?;
+    ensure!(reply.text.contains("machine needs cluster version 4"), "{}", reply.text);
     let reply = rest.post("/api/v1/definitions/plan", json!({ "vm": "web" })).await?;
     ensure!(reply.status == 200 && !reply.text.contains("smbios_uuid"), "{}", reply.text);
+    let current = serde_json::from_str::<Value>(&reply.text)?["current"].take();
+    let reply = rest.post("/api/v1/definitions/apply", json!({ "definition": current })).await?;
+    ensure!(reply.text.contains(r#""changes":[]"#), "{}", reply.text);
     site.cluster.finish()
 }

@@ -70,12 +70,14 @@ fn current_vm(vm: &v1::Vm, draft: &Draft, known: &Known<'_>) -> Result<CurrentVm
         let volume = known.volume_at(&disk.path).map(volume);
         disks.push(AttachedDisk { disk, volume });
     }
+    let preferred = vm.rules.iter().flat_map(|rules| &rules.preferred_owners);
     Ok(CurrentVm {
         vm: vm.clone(),
         // A paused VM counts as running, and a saved one as stopped, so that its saved memory is never discarded.
         power: if vm.desired == "running" { Power::Running } else { Power::Stopped },
         settings,
         possible_owners: spec.possible_owners.iter().map(u64::to_string).collect(),
+        preferred_owners: preferred.map(u64::to_string).collect(),
         disks,
         spec,
     })
@@ -122,7 +124,7 @@ fn wanted_vm(
     let rules = draft.rules.clone();
     let hardware = &draft.spec.options.hardware;
     let owners = owner_numbers(&draft.owners, &known.nodes)?;
-    let preferred = rules.preferred_owners.unwrap_or_default().nodes;
+    let preferred = owner_numbers(&rules.preferred_owners.unwrap_or_default().nodes, &known.nodes)?;
     let mut wanted = WantedVm {
         power: state.map(power),
         name: None,
@@ -131,9 +133,10 @@ fn wanted_vm(
         pool: draft.pool.clone(),
         settings: draft.settings(),
         tags: Some(edit.set_tags),
+        values: None,
         monitor: Some(wanted_monitor(edit.monitor.unwrap_or_default())),
         possible_owners: Some(owners.iter().map(u64::to_string).collect()),
-        preferred_owners: Some(owner_numbers(&preferred, &known.nodes)?),
+        preferred_owners: Some(preferred.iter().map(u64::to_string).collect()),
         anti_affinity: Some(rules.anti_affinity.unwrap_or_default().groups),
         affinity: Some(rules.affinity.unwrap_or_default().groups),
         start_after: Some(rules.start_after.unwrap_or_default().vms),

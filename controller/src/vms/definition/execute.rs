@@ -12,8 +12,8 @@ use bellwether_core::tasks::work::{Operation, Target};
 use bellwether_planner::Power;
 use bellwether_proto::v1;
 use bellwether_types::TaskId;
-use bellwether_types::vm::Os;
 use bellwether_types::vm::settings::Holder;
+use bellwether_types::vm::{Os, SECOND_CD_SERIAL};
 use futures::TryStreamExt;
 use tokio::time::timeout;
 
@@ -129,7 +129,8 @@ async fn create(
     let firmware =
         or(wanted.firmware(), if wanted.secure_boot() { "uefi" } else { &preset.firmware });
     let mut hardware = v1::Hardware {
-        machine: or(&plan.hardware.machine, &preset.machine).into(),
+        machine: or(wanted.machine(), or(&plan.hardware.machine, &preset.machine)).into(),
+        boot_order: wanted.boot_order.clone(),
         firmware: firmware.into(),
         secure_boot: preset.secure_boot && firmware == "uefi",
         ..preset
@@ -137,15 +138,11 @@ async fn create(
     let mut settings = plan.settings;
     hardware.take_settings(&mut settings);
     let mut disks = plan.hardware.add_disks;
-    if let Some(cd) = plan.hardware.cdrom {
+    for (cd, serial) in [(plan.hardware.cdrom, ""), (plan.hardware.second_cdrom, SECOND_CD_SERIAL)]
+    {
+        let Some(cd) = cd else { continue };
         let path = find_volume(controller, &requester.scope, VolumeKind::Image, &cd.image)?.path;
-        disks.push(v1::Disk {
-            path,
-            format: "raw".into(),
-            bus: "cdrom".into(),
-            read_only: true,
-            ..Default::default()
-        });
+        add_cd(&mut disks, path, serial);
     }
     if !wanted.possible_owners.is_empty() {
         requester.scope.check_may_place()?;
@@ -156,6 +153,8 @@ async fn create(
         possible_owners: owners.collect::<Result<_, _>>()?,
         name: wanted.name().into(),
         hardware: Some(hardware),
+        machine_revision: wanted.machine_revision(),
+        oem_strings: wanted.oem_strings.clone(),
         disks,
         nics: plan.hardware.add_nics,
         ..Default::default()
@@ -181,6 +180,26 @@ async fn create(
     };
     let creating = requester.needing(Permission::VmCreate);
     result_of(provision_vm(controller, &creating, request).await?).await
+}
+
+/// The CD gets the slot of its position, unless a disk has asked for that one.
+fn add_cd(disks: &mut Vec<v1::Disk>, path: String, serial: &str) {
+    let mut taken = Vec::new();
+    for (position, disk) in (0..).zip(disks.iter()) {
+        taken.push(disk.slot.unwrap_or(position));
+    }
+    let mut cd = v1::Disk {
+        path,
+        format: "raw".into(),
+        bus: "cdrom".into(),
+        read_only: true,
+        serial: serial.into(),
+        ..Default::default()
+    };
+    if taken.contains(&(disks.len() as u32)) {
+        cd.slot = (0..u32::MAX).find(|slot| !taken.contains(slot));
+    }
+    disks.push(cd);
 }
 
 /// Returns notes for the operator.

@@ -48,6 +48,7 @@ impl Plan {
         request: &v1::DefineVmRequest,
     ) -> Result<Self, Error> {
         require_tasks(controller)?;
+        check_version(controller, request)?;
         let definition = request.definition.clone().unwrap_or_default();
         if definition.disks.len().max(definition.nics.len()) > DEVICES_MAX {
             return Err(Error::invalid(format!(
@@ -66,9 +67,9 @@ impl Plan {
         }
         let wanted = translate::wanted_vm(controller, &requester.scope, request, &current)?;
         let mut plan = Self::compare(&definition, &wanted, &current);
-        // A client may send the current definition back, and the cluster would still refuse this map.
+        // A client may send the current definition back, and the cluster would still refuse these fields.
         if controller.state().version < NAMED_VERSION {
-            plan.current.settings.clear();
+            plan.current.remove_version_4_fields();
         }
         if wanted.power == Some(Power::Absent) {
             for (path, name) in &plan.vm.managed_disks {
@@ -129,6 +130,14 @@ impl Plan {
                 bus: wanted.bus().into(),
                 iops: wanted.iops(),
                 mib_s: wanted.mib_s(),
+                read_only: wanted.read_only(),
+                serial: wanted.serial().into(),
+                on_error: wanted.on_error().into(),
+                discard: wanted.discard().into(),
+                cache: wanted.cache().into(),
+                burst_ms: wanted.burst_ms(),
+                slot: wanted.slot,
+                sector_bytes: wanted.sector_bytes(),
                 ..Default::default()
             };
             match added.existing {
@@ -159,6 +168,10 @@ impl Plan {
                 mac: wanted.mac().into(),
                 model: wanted.model().into(),
                 mbit_s: wanted.mbit_s(),
+                isolated: wanted.isolated(),
+                spoofing: wanted.spoofing().into(),
+                slot: wanted.slot,
+                link: wanted.link().into(),
                 ..Default::default()
             });
         }
@@ -216,6 +229,12 @@ impl Plan {
                 &pool,
                 "changing a VM",
             ),
+            (
+                self.edit.monitor.is_some(),
+                Permission::VmMonitor,
+                &pool,
+                "changing an application monitor",
+            ),
             (changes_disks, Permission::VolumeManage, &pool, "changing a disk"),
             (is_deleted, Permission::VmDelete, &pool, "deleting a VM"),
             (powers, Permission::VmPower, &pool, "starting or stopping a VM"),
@@ -254,4 +273,19 @@ impl Plan {
             addresses: self.vm.addresses,
         }
     }
+}
+
+/// A controller does not forward such a request to a leader that may be older (`forward/older_leader.rs`). The leader
+/// refuses it too, so that the answer does not depend on which controller is asked.
+fn check_version(controller: &Controller, request: &v1::DefineVmRequest) -> Result<(), Error> {
+    let version = controller.state().version;
+    if version < NAMED_VERSION
+        && let Some(field) = request.version_4_field()
+    {
+        return Err(Error::refused(format!(
+            "{field} needs cluster version {NAMED_VERSION}, and the cluster has {version}; upgrade all \
+             controllers, and leave it out until then"
+        )));
+    }
+    Ok(())
 }

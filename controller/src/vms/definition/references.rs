@@ -15,14 +15,13 @@ impl Plan {
         for disk in &self.new_disks {
             check_new_disk(controller, scope, disk)?;
         }
-        if let Some(cd) = &self.hardware.cdrom {
+        for cd in self.hardware.cdrom.iter().chain(&self.hardware.second_cdrom) {
             cd_path(controller, scope, cd.clone())?;
         }
         // The users of a pool are not told the names of nodes.
-        if let Some(owners) = &self.rules.possible_owners
-            && !scope.is_delegated()
-        {
-            for name in &owners.nodes {
+        if !scope.is_delegated() {
+            let lists = self.rules.possible_owners.iter().chain(&self.rules.preferred_owners);
+            for name in lists.flat_map(|owners| &owners.nodes) {
                 find_node(controller, name)?;
             }
         }

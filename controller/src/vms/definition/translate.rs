@@ -5,13 +5,13 @@ use bellwether_core::vm::hardware::changed;
 use bellwether_core::vm::hardware::drives::cd_in;
 use bellwether_core::{State, Vm};
 use bellwether_planner::{
-    AttachedDisk, Cd, CurrentVm, DiskId, DiskOptions, Place, Plan, Power, Size, Volume, WantedDisk,
-    WantedNic, WantedVm, bus_or_model, spelled_out, unpaired,
+    AttachedDisk, Cd, CurrentVm, DiskId, DiskOptions, MachineRevision, Place, Plan, Power, Size,
+    Volume, WantedDisk, WantedNic, WantedVm, bus_or_model, spelled_out, unpaired,
 };
-use bellwether_proto::v1;
+use bellwether_proto::{machine_revision, v1};
 use bellwether_types::text::excerpt;
-use bellwether_types::vm::MachineType;
 use bellwether_types::vm::settings::{Group, Values};
+use bellwether_types::vm::{Hardware, MachineType};
 
 use crate::base::controller::Controller;
 use crate::base::error::Error;
@@ -21,6 +21,8 @@ use crate::vms::profile::describe_vm;
 use crate::vms::settings::get_vm_settings;
 
 const MIB: u64 = 1 << 20;
+/// The API gives this sector size as 0.
+const DEFAULT_SECTOR_BYTES: u32 = 512;
 
 /// The VM with names for its networks, nodes and CD, as a definition has them.
 pub async fn current_vm(
@@ -32,11 +34,23 @@ pub async fn current_vm(
     let named = get_vm_settings(controller, requester, request).await?.vm.unwrap_or_default();
     let state = controller.state();
     let mut shown = describe_vm(controller, &requester.scope, &state, vm);
-    // Like the other settings, the CD counts as it will be after the next stop.
-    let cd = cd_in(&changed(vm, &vm.changes).spec, false);
-    let image = cd.and_then(|cd| Some(state.volume_at(&cd.path)?.name.clone()));
-    shown.cdrom_image = image.unwrap_or_default();
-    let spec = spelled_out(&shown, &named.spec.unwrap_or_default());
+    // Like the other settings, the CDs count as they will be after the next stop.
+    let next = changed(vm, &vm.changes).spec;
+    let image_in = |is_second| {
+        let cd = cd_in(&next, is_second)?;
+        Some(state.volume_at(&cd.path)?.name.clone())
+    };
+    shown.cdrom_image = image_in(false).unwrap_or_default();
+    shown.second_cdrom_image = image_in(true).unwrap_or_default();
+    // A disk's slot and serial number may follow from its position, so this needs the list that has the cloud-init seed.
+    let mut all_disks = v1::VmSpec::from(&next).disks;
+    for (position, disk) in next.disks.iter().enumerate() {
+        all_disks[position].serial = disk.serial_at(position);
+    }
+    let spec = v1::VmSpec { disks: all_disks, ..named.spec.unwrap_or_default() };
+    let mut spec = spelled_out(&shown, &spec);
+    spec.disks.retain(|disk| disk.path != shown.seed);
+    let rules = named.rules.unwrap_or_default();
     let mut disks = Vec::new();
     for disk in &spec.disks {
         if let Some(volume) = managed_disk(&state, &disk.path, &shown.id) {
@@ -46,7 +60,8 @@ pub async fn current_vm(
     Ok(CurrentVm {
         power: if shown.state == "paused" { Power::Paused } else { parse_power(&shown.desired)? },
         settings: shown.next_settings(),
-        possible_owners: named.rules.unwrap_or_default().possible_owners.unwrap_or_default().nodes,
+        possible_owners: rules.possible_owners.unwrap_or_default().nodes,
+        preferred_owners: rules.preferred_owners.unwrap_or_default().nodes,
         vm: shown,
         spec,
         disks,
@@ -85,7 +100,8 @@ pub fn wanted_vm(
         return Ok(WantedVm { power, ..WantedVm::default() });
     }
     let settings = definition.given_settings()?;
-    let machine = if needs_pc(&definition, &settings) { Some(MachineType::Pc1) } else { None };
+    let machine = wanted_machine(&definition, &settings)?;
+    let revision = machine_revision(definition.machine_revision())?;
     let mut disks = Vec::new();
     for disk in &definition.disks {
         let existing = match find_volume(controller, scope, VolumeKind::Disk, disk.name()) {
@@ -101,15 +117,22 @@ pub fn wanted_vm(
         pool: definition.pool,
         settings,
         tags: if_given(request, "tags", definition.tags),
+        values: if_given(request, "values", definition.values),
+        monitor: definition.monitor,
         possible_owners: if_given(request, "possible_owners", definition.possible_owners),
+        preferred_owners: if_given(request, "preferred_owners", definition.preferred_owners),
+        affinity: if_given(request, "affinity", definition.affinity),
         anti_affinity: if_given(request, "anti_affinity", definition.anti_affinity),
         start_after: if_given(request, "start_after", definition.start_after),
         machine,
+        machine_revision: revision.map(|it| MachineRevision::Exactly(it.number())),
+        boot_order: if_given(request, "boot_order", definition.boot_order),
+        oem_strings: if_given(request, "oem_strings", definition.oem_strings),
         cdrom: definition.cdrom.map(Cd::Image),
+        second_cdrom: definition.cdrom2.map(Cd::Image),
         encrypt: definition.encrypt,
         disks: if_given(request, "disks", disks),
         nics: if_given(request, "nics", nics),
-        ..WantedVm::default()
     })
 }
 
@@ -133,10 +156,19 @@ fn wanted_disk(disk: &v1::DiskDefinition, existing: Option<Volume>) -> WantedDis
         size: disk.size_mib.map(Size::Mib),
         storage: disk.storage.clone(),
         options: DiskOptions {
+            burst_ms: disk.burst_ms,
             bus: disk.bus.clone(),
+            cache: disk.cache.clone(),
+            discard: disk.discard.clone(),
+            // A managed disk is always raw.
+            format: None,
             iops: disk.iops,
             mib_s: disk.mib_s,
-            ..DiskOptions::default()
+            on_error: disk.on_error.clone(),
+            read_only: disk.read_only,
+            sector_bytes: disk.sector_bytes.filter(|bytes| *bytes != 0),
+            serial: disk.serial.clone().filter(|serial| !serial.is_empty()),
+            slot: disk.slot,
         },
     }
 }
@@ -147,13 +179,34 @@ fn wanted_nic(nic: &v1::NicDefinition) -> WantedNic {
         place: nic.network.clone().map(Place::Network),
         model: nic.model.clone(),
         mbit_s: nic.mbit_s,
-        ..WantedNic::default()
+        isolated: nic.isolated,
+        link: nic.link.clone(),
+        slot: nic.slot,
+        spoofing: nic.spoofing.clone(),
     }
+}
+
+/// The machine type that the definition names, or else the one that it needs. This also checks the boot order.
+fn wanted_machine(
+    definition: &v1::VmDefinition,
+    settings: &Values,
+) -> Result<Option<MachineType>, Error> {
+    let given = Hardware::try_from(v1::Hardware {
+        machine: definition.machine().into(),
+        boot_order: definition.boot_order.clone(),
+        ..Default::default()
+    })?;
+    if !definition.machine().is_empty() {
+        return Ok(Some(given.machine));
+    }
+    Ok(if needs_pc(definition, settings) { Some(MachineType::Pc1) } else { None })
 }
 
 fn needs_pc(it: &v1::VmDefinition, settings: &Values) -> bool {
     settings.clone().without_defaults().iter().any(|(setting, _)| setting.group == Group::Pc)
         || !it.cdrom().is_empty()
+        || !it.cdrom2().is_empty()
+        || !it.boot_order.is_empty()
         || it.disks.iter().any(|disk| disk.bus() == "sata")
         || it.nics.iter().any(|nic| nic.model() == "e1000")
 }
@@ -174,15 +227,27 @@ pub fn definition_of(current: &CurrentVm, wanted: &WantedVm, plan: &Plan) -> v1:
         return v1::VmDefinition { state, ..Default::default() };
     }
     let rules = current.vm.rules.clone().unwrap_or_default();
+    let hardware = current.spec.hardware.clone().unwrap_or_default();
+    let machine = MachineType::from_word(&hardware.machine).unwrap_or_default();
+    let no_monitor = v1::ApplicationMonitor { command: Some(String::new()), ..Default::default() };
     let mut definition = v1::VmDefinition {
         state,
         name: Some(current.spec.name.clone()),
         pool: Some(current.vm.pool.clone()),
+        machine: Some(machine.to_string()),
+        machine_revision: Some(current.spec.machine_revision.max(1)),
+        boot_order: hardware.boot_order,
+        oem_strings: current.spec.oem_strings.clone(),
         cdrom: Some(current.vm.cdrom_image.clone()),
+        cdrom2: Some(current.vm.second_cdrom_image.clone()),
         encrypt: Some(current.is_encrypted()),
         tags: current.vm.tags.clone(),
+        values: current.vm.values.clone(),
+        monitor: Some(current.vm.monitor.clone().unwrap_or(no_monitor)),
+        affinity: rules.affinity,
         anti_affinity: rules.anti_affinity,
         possible_owners: current.possible_owners.clone(),
+        preferred_owners: current.preferred_owners.clone(),
         start_after: rules.start_after,
         disks: in_wanted_order(&current.disks, &plan.disks.partners, disk_definition),
         nics: in_wanted_order(&current.spec.nics, &plan.nics.partners, nic_definition),
@@ -218,15 +283,23 @@ fn in_wanted_order<E, D: Default>(
 }
 
 fn disk_definition(attached: &AttachedDisk) -> v1::DiskDefinition {
-    let volume = attached.volume.clone().unwrap_or_default();
+    let (disk, volume) = (&attached.disk, attached.volume.clone().unwrap_or_default());
     v1::DiskDefinition {
         name: Some(volume.name),
         image: None,
         size_mib: Some(volume.bytes.div_ceil(MIB)),
         storage: Some(volume.storage),
-        bus: Some(bus_or_model(&attached.disk.bus).into()),
-        iops: Some(attached.disk.iops),
-        mib_s: Some(attached.disk.mib_s),
+        bus: Some(bus_or_model(&disk.bus).into()),
+        iops: Some(disk.iops),
+        mib_s: Some(disk.mib_s),
+        read_only: Some(disk.read_only),
+        serial: Some(disk.serial.clone()),
+        on_error: Some(disk.on_error.clone()),
+        discard: Some(disk.discard.clone()),
+        cache: Some(disk.cache.clone()),
+        burst_ms: Some(disk.burst_ms),
+        slot: disk.slot,
+        sector_bytes: Some(disk.sector_bytes.max(DEFAULT_SECTOR_BYTES)),
     }
 }
 
@@ -236,5 +309,9 @@ fn nic_definition(nic: &v1::Nic) -> v1::NicDefinition {
         mac: Some(nic.mac.clone()),
         model: Some(bus_or_model(&nic.model).into()),
         mbit_s: Some(nic.mbit_s),
+        isolated: Some(nic.isolated),
+        spoofing: Some(nic.spoofing.clone()),
+        slot: nic.slot,
+        link: None,
     }
 }

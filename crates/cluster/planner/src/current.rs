@@ -17,6 +17,8 @@ pub struct CurrentVm {
     pub settings: Values,
     /// By their names or by their numbers.
     pub possible_owners: Vec<String>,
+    /// Likewise, best first.
+    pub preferred_owners: Vec<String>,
     /// Those disks of `spec` that the wanted list is about. The others are left alone.
     pub disks: Vec<AttachedDisk>,
 }

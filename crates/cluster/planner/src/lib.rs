@@ -65,6 +65,7 @@ pub fn plan(wanted: &WantedVm, current: &CurrentVm, options: Options) -> Plan {
     planner.compare_machine();
     planner.compare_encryption();
     planner.compare_tags();
+    planner.compare_values();
     planner.compare_monitor();
     planner.compare_rules();
     planner.compare_disks();

@@ -1,6 +1,7 @@
 //! Compares a VM's plain settings, its profile and its rules.
 
 use bellwether_proto::v1;
+use bellwether_types::text::excerpt;
 use bellwether_types::vm::settings::{Effect, Holder, Values, table};
 
 use crate::Planner;
@@ -53,6 +54,23 @@ impl Planner<'_> {
         }
     }
 
+    /// The values may be secrets, so the lines have only their keys.
+    pub(crate) fn compare_values(&mut self) {
+        let Some(wanted) = &self.wanted.values else { return };
+        let is = &self.current.vm.values;
+        let (lines, edit) = (&mut self.plan.lines.settings.0, &mut self.plan.edit);
+        for (key, value) in wanted {
+            if is.get(key) != Some(value) {
+                lines.push(format!("set the guest value {}", excerpt(key)));
+                edit.set_values.insert(key.clone(), value.clone());
+            }
+        }
+        for key in is.keys().filter(|key| !wanted.contains_key(*key)) {
+            lines.push(format!("remove the guest value {key}"));
+            edit.remove_values.push(key.clone());
+        }
+    }
+
     pub(crate) fn compare_monitor(&mut self) {
         let Some(wanted) = &self.wanted.monitor else { return };
         let is = self.current.vm.monitor.clone().unwrap_or_default();
@@ -73,12 +91,10 @@ impl Planner<'_> {
             let changed = lines.of_lists("possible_owners", has, sorted_nodes(owners));
             rules.possible_owners = changed.map(|nodes| v1::NodeNames { nodes });
         }
-        if let Some(owners) = &wanted.preferred_owners
-            && let Some(ids) =
-                lines.of_lists("preferred_owners", is.preferred_owners, owners.clone())
-        {
-            let nodes = ids.iter().map(u64::to_string).collect();
-            rules.preferred_owners = Some(v1::NodeNames { nodes });
+        if let Some(owners) = &wanted.preferred_owners {
+            let has = self.current.preferred_owners.clone();
+            let changed = lines.of_lists("preferred_owners", has, owners.clone());
+            rules.preferred_owners = changed.map(|nodes| v1::NodeNames { nodes });
         }
         if let Some(groups) =
             lines.of_maps("anti_affinity", &is.anti_affinity, &wanted.anti_affinity)

@@ -270,3 +270,27 @@ fn a_balloon_target_of_the_whole_memory_equals_none() {
         assert_eq!(plan(&wanted, &current, DEFINITION).lines.all().len(), changes);
     }
 }
+
+#[test]
+fn guest_values_change_one_by_one_and_are_never_shown() {
+    let pairs = |all: [(&str, &str); 2]| all.map(|(key, value)| (key.into(), value.into())).into();
+    let mut current = web();
+    current.vm.values = pairs([("kept", "secret"), ("old", "secret")]);
+    assert!(plan(&WantedVm::default(), &current, DEFINITION).lines.all().is_empty());
+    let values = Some(pairs([("kept", "secret"), ("new", "secret")]));
+    let plan = plan(&WantedVm { values, ..WantedVm::default() }, &current, DEFINITION);
+    assert_eq!(plan.lines.all(), ["set the guest value new", "remove the guest value old"]);
+    assert_eq!(Vec::from_iter(plan.edit.set_values.keys()), ["new"]);
+    assert_eq!(plan.edit.remove_values, ["old"]);
+}
+
+#[test]
+fn the_order_of_preferred_owners_counts() {
+    let current = CurrentVm { preferred_owners: vec!["a".into(), "b".into()], ..web() };
+    let lines = |nodes: &str| {
+        let preferred_owners = Some(nodes.split(' ').map(str::to_owned).collect());
+        plan(&WantedVm { preferred_owners, ..WantedVm::default() }, &current, FILE).lines.all()
+    };
+    assert!(lines("a b").is_empty());
+    assert_eq!(lines("b a"), ["preferred_owners: a, b -> b, a"]);
+}

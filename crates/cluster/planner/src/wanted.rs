@@ -19,12 +19,15 @@ pub struct WantedVm {
     pub pool: Option<String>,
     pub settings: Values,
     pub tags: Option<BTreeMap<String, String>>,
+    /// The key-value pairs for the guest.
+    pub values: Option<BTreeMap<String, String>>,
     /// An empty command removes the monitor.
     pub monitor: Option<v1::ApplicationMonitor>,
 
     /// In the same form as [`CurrentVm::possible_owners`](crate::CurrentVm::possible_owners).
     pub possible_owners: Option<Vec<String>>,
-    pub preferred_owners: Option<Vec<u64>>,
+    /// Likewise, best first.
+    pub preferred_owners: Option<Vec<String>>,
     pub anti_affinity: Option<BTreeMap<String, String>>,
     pub affinity: Option<BTreeMap<String, String>>,
     pub start_after: Option<Vec<String>>,

@@ -21,6 +21,22 @@ const UNDO: &str = r#"
     - bellwether.cluster.vm: {name: web, state: absent}
 "#;
 
+const PC: &str = r#"
+- hosts: localhost
+  gather_facts: false
+  tasks:
+    - bellwether.cluster.vm:
+        name: pc
+        memory_mib: 64
+        machine: pc-1
+        machine_revision: 1
+        boot_order: [cdrom, disk]
+        oem_strings: [from-ansible]
+        disks: [{size_mib: 1, serial: ROOT}]
+      register: result
+    - assert: {that: ["result.vm.machine_revision == 1", "'oem_strings' not in result.vm"]}
+"#;
+
 const INVENTORY: &str = r#"
 plugin: bellwether.cluster.vms
 servers: "{{ lookup('env', 'BELLWETHER_SERVERS') }}"
@@ -74,6 +90,14 @@ fn with_servers_ansible_manages_a_cluster() {
         fs::write(desk.home.join("play.yml"), UNDO)?;
         desk.run(&format!("{PLAY} -i bellwether.yml"), 0, "ok=6 changed=4").await?;
         ensure!((desk.count("vm").await?, desk.count("disk").await?) == (0, 0));
+
+        fs::write(desk.home.join("play.yml"), PC)?;
+        desk.run(PLAY, 0, "changed=1").await?;
+        let spec = desk.east().cluster.admin().vm("pc").await?.spec.unwrap_or_default();
+        ensure!(spec.oem_strings == ["from-ansible"] && spec.disks[0].serial == "ROOT", "{spec:?}");
+        desk.run(PLAY, 0, "changed=0").await?;
+        desk.east().bell("vm set pc --boot-order disk").await?;
+        desk.run(&format!("{PLAY} --diff"), 0, "boot_order: disk -> cdrom, disk").await?;
         Ok(())
     });
 }

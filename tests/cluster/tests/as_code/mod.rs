@@ -4,6 +4,7 @@ mod address_filter;
 mod ansible;
 mod definitions;
 mod plans;
+mod reach;
 mod terraform;
 
 use std::fs;

@@ -33,6 +33,19 @@ resource "bellwether_vm" "other" {
   disks      = [{ image = bellwether_image.debian.name }]
 }
 "#;
+const PC: &str = r#"
+resource "bellwether_vm" "pc" {
+  name             = "pc"
+  memory_mib       = 64
+  machine          = "pc-1"
+  machine_revision = 1
+  boot_order       = ["cdrom", "disk"]
+  oem_strings      = ["from-tofu"]
+  monitor          = { command = "true", failures = 5 }
+  disks            = [{ size_mib = 1, serial = "ROOT" }]
+  delete_disks     = true
+}
+"#;
 
 #[test]
 fn with_servers_opentofu_manages_a_cluster() {
@@ -50,6 +63,7 @@ fn with_servers_opentofu_manages_a_cluster() {
         survives_operations(desk).await?;
         changes_in_place(desk).await?;
         leaves_ignored_attributes_alone(desk).await?;
+        manages_the_machine(desk).await?;
         is_killed(desk).await?;
         replicates(desk).await?;
 
@@ -211,6 +225,27 @@ async fn leaves_ignored_attributes_alone(desk: &Desk) -> Result<()> {
     fs::write(desk.home.join(MAIN), original)?;
     desk.run(APPLY, 0, "0 added, 2 changed, 0 destroyed").await?;
     is_unchanged(desk).await
+}
+
+async fn manages_the_machine(desk: &Desk) -> Result<()> {
+    fs::write(desk.home.join("pc.tf"), PC)?;
+    desk.run(APPLY, 0, "1 added, 0 changed").await?;
+    is_unchanged(desk).await?;
+    desk.east().bell("vm set pc --machine pc-1.2 --boot-order disk --oem-string stray").await?;
+    let plan = desk.run(PLAN, 2, "machine_revision = 2 -> 1").await?;
+    ensure!(plan.contains("boot_order") && plan.contains("stray"), "{plan}");
+    desk.run(APPLY, 0, "0 added, 1 changed, 0 destroyed").await?;
+    let spec = desk.east().cluster.admin().vm("pc").await?.spec.unwrap_or_default();
+    ensure!(spec.machine_revision == 1 && spec.oem_strings == ["from-tofu"], "{spec:?}");
+    ensure!(spec.hardware.is_some_and(|it| it.boot_order == ["cdrom", "disk"]));
+
+    desk.run("tofu state rm bellwether_vm.pc", 0, "").await?;
+    desk.run("tofu import bellwether_vm.pc pc", 0, "").await?;
+    desk.run("tofu state show bellwether_vm.pc", 0, r#"machine = "pc-1""#).await?;
+    desk.run(APPLY, 0, "0 added, 1 changed, 0 destroyed").await?;
+    is_unchanged(desk).await?;
+    fs::remove_file(desk.home.join("pc.tf"))?;
+    desk.run(APPLY, 0, "1 destroyed").await.map(drop)
 }
 
 async fn is_killed(desk: &Desk) -> Result<()> {

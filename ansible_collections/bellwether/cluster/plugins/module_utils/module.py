@@ -43,6 +43,10 @@ class Run:
             )
             if not self.is_check:
                 plan = self.api.send("POST", "/definitions/apply", request)
+        # These may hold secrets, and Ansible prints and logs a result.
+        if plan["current"]:
+            for key in ["oem_strings", "values", "monitor"]:
+                plan["current"].pop(key, None)
         self.result.update(
             id=plan["id"],
             addresses=plan["addresses"],

@@ -54,6 +54,25 @@ options:
   cdrom:
     description: The image in the CD drive; empty for none.
     type: str
+  machine:
+    description: The machine type. By default, the VM gets C(pc-1) when another option needs that.
+    type: str
+    choices: ["virt-1", "pc-1"]
+  machine_revision:
+    description: The revision of the machine type. By default, the cluster chooses it for a new VM or machine type.
+    type: int
+  boot_order:
+    description: The devices that the firmware tries, in this order; empty for the disks, then the CD.
+    type: list
+    elements: str
+    choices: ["disk", "cdrom", "network"]
+  oem_strings:
+    description: SMBIOS OEM strings.
+    type: list
+    elements: str
+  cdrom2:
+    description: The image in the second CD drive; empty for none.
+    type: str
   kernel:
     description: The path of a kernel to boot directly.
     type: str
@@ -79,6 +98,39 @@ options:
     type: bool
   tags:
     description: Labels for selecting VMs.
+    type: dict
+  monitor:
+    description: Its application monitor.
+    type: dict
+    suboptions:
+      command:
+        description: The check that runs in the guest; empty for no monitor.
+        type: str
+        required: true
+      interval_s:
+        description: The time between checks; 30 by default.
+        type: int
+      failures:
+        description: The application has failed after this many failed checks in a row; 3 by default.
+        type: int
+      start_period_s:
+        description: Failed checks do not count for this long after a boot; 300 by default.
+        type: int
+      restart:
+        description: Whether a failure restarts the VM.
+        type: bool
+      delays_dependents:
+        description: Whether the VMs that start after this one wait until the check passes.
+        type: bool
+  values:
+    description: Key-value pairs for the guest.
+    type: dict
+  preferred_owners:
+    description: The nodes on which it should run, best first.
+    type: list
+    elements: str
+  affinity:
+    description: Its affinity groups, each C(hard) or C(soft).
     type: dict
   anti_affinity:
     description: Its anti-affinity groups, each C(hard) or C(soft).
@@ -118,6 +170,33 @@ options:
       mib_s:
         description: The limit of MiB per second; 0 for none.
         type: int
+      read_only:
+        description: Whether the guest can only read it.
+        type: bool
+      serial:
+        description: The serial number that the guest sees.
+        type: str
+      on_error:
+        description: Whether a storage error pauses the VM, or is reported to the guest.
+        type: str
+        choices: ["stop", "report"]
+      discard:
+        description: Whether the guest's discard requests free space on the storage.
+        type: str
+        choices: ["unmap", "ignore"]
+      cache:
+        description: Whether it uses direct I/O, or the host's page cache.
+        type: str
+        choices: ["none", "host"]
+      burst_ms:
+        description: For how long the unused allowance of its limits accumulates; 0 for 1000.
+        type: int
+      slot:
+        description: Its disk slot, 0 to 15.
+        type: int
+      sector_bytes:
+        description: The sector size, 512 or 4096. It cannot change while the disk is attached.
+        type: int
   nics:
     description: Its NICs. Each is recognised by its address, then by its network, then by its position.
     type: list
@@ -136,6 +215,20 @@ options:
       mbit_s:
         description: The limit of Mbit per second; 0 for none.
         type: int
+      isolated:
+        description: Whether traffic to other isolated NICs on the same node is blocked.
+        type: bool
+      spoofing:
+        description: Whether the guest may send from other MAC addresses.
+        type: str
+        choices: ["deny", "allow"]
+      slot:
+        description: Its NIC slot, 0 to 7.
+        type: int
+      link:
+        description: The link state of a new NIC. Ignored later.
+        type: str
+        choices: ["up", "down"]
   os:
     description: Chooses the hardware of a new VM. Ignored later.
     type: str
@@ -197,7 +290,7 @@ addresses:
   type: list
   returned: success
 vm:
-  description: Its settings.
+  description: Its settings, without C(oem_strings), C(values) and C(monitor), which may hold secrets.
   type: dict
   returned: success
 changes:
@@ -224,6 +317,15 @@ ARGUMENTS = {
     "tpm": {"type": "bool"},
     "secure_boot": {"type": "bool"},
     "cdrom": {"type": "str"},
+    "machine": {"type": "str", "choices": ["virt-1", "pc-1"]},
+    "machine_revision": {"type": "int"},
+    "boot_order": {
+        "type": "list",
+        "elements": "str",
+        "choices": ["disk", "cdrom", "network"],
+    },
+    "oem_strings": {"type": "list", "elements": "str", "no_log": True},
+    "cdrom2": {"type": "str"},
     "kernel": {"type": "str"},
     "cmdline": {"type": "str"},
     "restart": {"type": "str", "choices": ["restart", "never"]},
@@ -232,6 +334,20 @@ ARGUMENTS = {
     "settings": {"type": "dict"},
     "encrypt": {"type": "bool"},
     "tags": {"type": "dict"},
+    "monitor": {
+        "type": "dict",
+        "options": {
+            "command": {"type": "str", "required": True, "no_log": True},
+            "interval_s": {"type": "int"},
+            "failures": {"type": "int"},
+            "start_period_s": {"type": "int"},
+            "restart": {"type": "bool"},
+            "delays_dependents": {"type": "bool"},
+        },
+    },
+    "values": {"type": "dict", "no_log": True},
+    "preferred_owners": {"type": "list", "elements": "str"},
+    "affinity": {"type": "dict"},
     "anti_affinity": {"type": "dict"},
     "possible_owners": {"type": "list", "elements": "str"},
     "start_after": {"type": "list", "elements": "str"},
@@ -246,6 +362,14 @@ ARGUMENTS = {
             "bus": {"type": "str", "choices": ["virtio", "sata"]},
             "iops": {"type": "int"},
             "mib_s": {"type": "int"},
+            "read_only": {"type": "bool"},
+            "serial": {"type": "str"},
+            "on_error": {"type": "str", "choices": ["stop", "report"]},
+            "discard": {"type": "str", "choices": ["unmap", "ignore"]},
+            "cache": {"type": "str", "choices": ["none", "host"]},
+            "burst_ms": {"type": "int"},
+            "slot": {"type": "int"},
+            "sector_bytes": {"type": "int"},
         },
     },
     "nics": {
@@ -256,6 +380,10 @@ ARGUMENTS = {
             "mac": {"type": "str"},
             "model": {"type": "str", "choices": ["virtio", "e1000"]},
             "mbit_s": {"type": "int"},
+            "isolated": {"type": "bool"},
+            "spoofing": {"type": "str", "choices": ["deny", "allow"]},
+            "slot": {"type": "int"},
+            "link": {"type": "str", "choices": ["up", "down"]},
         },
     },
     "os": {"type": "str", "choices": ["windows", "linux", "other"]},
@@ -283,6 +411,22 @@ def setting_text(value: object) -> str:
     return str(value)
 
 
+def pair_text(value: object) -> str:
+    """YAML reads a tag such as `version: 2` as a number, and one without a value as null."""
+    if value is None:
+        return ""
+    return value if isinstance(value, str) else json.dumps(value)
+
+
+def without_nulls(value: object) -> object:
+    """Release 0.3 refuses the fields of later releases, even if they are null."""
+    if isinstance(value, dict):
+        return {key: without_nulls(it) for key, it in value.items() if it is not None}
+    if isinstance(value, list):
+        return [without_nulls(it) for it in value]
+    return value
+
+
 def work(run: Run) -> None:
     wanted = dict(run.options)
     # Release 0.3 refuses this field, even if it is empty.
@@ -291,24 +435,22 @@ def work(run: Run) -> None:
             key: setting_text(it) for key, it in settings.items() if it is not None
         }
     request = {
-        "definition": wanted,
         "force": wanted.pop("force"),
         "clear": [key for key, it in wanted.items() if it in ([], {})],
     }
     if wanted["state"] == "present":
         wanted["state"] = None
-    # YAML reads a tag such as `version: 2` as a number, and one without a value as null.
-    tags = (wanted["tags"] or {}).items()
-    wanted["tags"] = {
-        key: it or "" if it is None or isinstance(it, str) else json.dumps(it)
-        for key, it in tags
-    }
+    for name in ["tags", "values"]:
+        if pairs := wanted[name]:
+            wanted[name] = {key: pair_text(it) for key, it in pairs.items()}
     if first_boot := wanted["cloud_init"]:
         wanted["cloud_init"] = {
             **first_boot,
             "user_data": (first_boot["user_data"] or "").encode().hex(),
         }
-    if wanted.pop("delete_disks") and wanted["state"] == "absent":
+    deletes_disks = wanted.pop("delete_disks") and wanted["state"] == "absent"
+    request["definition"] = without_nulls(wanted)
+    if deletes_disks:
         request["delete_disks"] = list(
             run.api.send("POST", "/definitions/plan", request)["disk_paths"].values()
         )

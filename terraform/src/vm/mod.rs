@@ -4,13 +4,14 @@ use std::sync::LazyLock;
 
 use anyhow::{Context, Result, ensure};
 use bellwether_types::vm::settings::{self, Effect, Setting, Shape, table};
+use bellwether_types::vm::{BootDevice, Revision};
 use serde_json::{Value, json};
 
 use crate::api::{Api, escape, unless_missing};
 use crate::lifecycle::{Kind, Notes};
-use crate::schema::Attribute;
-use crate::schema::Mode::{Chosen, Free, Output, Required, Unread, Zero};
+use crate::schema::Mode::{Chosen, Free, Given, Output, Required, Unread, Zero};
 use crate::schema::Type::{Flag, List, Map, Number, Object, Objects, Secret, Set, Text, Word};
+use crate::schema::{Attribute, without_nulls};
 use crate::value::{is_known, items, text};
 use crate::wanted::Wanted;
 
@@ -22,12 +23,32 @@ const DISK: &[Attribute] = &[
     Attribute("bus", Word("virtio sata"), Free),
     Attribute("iops", Number, Zero),
     Attribute("mib_s", Number, Zero),
+    Attribute("read_only", Flag, Given),
+    Attribute("serial", Text, Given),
+    Attribute("on_error", Word("stop report"), Given),
+    Attribute("discard", Word("unmap ignore"), Given),
+    Attribute("cache", Word("none host"), Given),
+    Attribute("burst_ms", Number, Given),
+    Attribute("slot", Number, Given),
+    Attribute("sector_bytes", Number, Given),
 ];
 const NIC: &[Attribute] = &[
     Attribute("network", Text, Required),
     Attribute("mac", Text, Free),
     Attribute("model", Word("virtio e1000"), Free),
     Attribute("mbit_s", Number, Zero),
+    Attribute("isolated", Flag, Given),
+    Attribute("spoofing", Word("deny allow"), Given),
+    Attribute("slot", Number, Given),
+    Attribute("link", Word("up down"), Unread),
+];
+const MONITOR: &[Attribute] = &[
+    Attribute("command", Secret, Required),
+    Attribute("interval_s", Number, Given),
+    Attribute("failures", Number, Given),
+    Attribute("start_period_s", Number, Given),
+    Attribute("restart", Flag, Given),
+    Attribute("delays_dependents", Flag, Given),
 ];
 const CLOUD_INIT: &[Attribute] = &[
     Attribute("hostname", Text, Unread),
@@ -49,11 +70,16 @@ const FIELDS: &[Attribute] = &[
     Attribute("memory_mib", Number, Chosen),
     Attribute("max_vcpus", Number, Chosen),
     Attribute("max_memory_mib", Number, Chosen),
+    Attribute("machine", Word("virt-1 pc-1"), Chosen),
+    Attribute("machine_revision", Number, Chosen),
+    Attribute("boot_order", List, Chosen),
+    Attribute("oem_strings", List, Given),
     Attribute("firmware", Word("bios uefi"), Chosen),
     Attribute("display", Word("none vga"), Chosen),
     Attribute("tpm", Flag, Chosen),
     Attribute("secure_boot", Flag, Chosen),
     Attribute("cdrom", Text, Zero),
+    Attribute("cdrom2", Text, Chosen),
     Attribute("kernel", Text, Chosen),
     Attribute("cmdline", Text, Chosen),
     Attribute("restart", Word("restart never"), Chosen),
@@ -61,8 +87,12 @@ const FIELDS: &[Attribute] = &[
     Attribute("fault_tolerance", Word("off slow-down drop"), Chosen),
     Attribute("encrypt", Flag, Chosen),
     Attribute("tags", Map, Zero),
+    Attribute("values", Map, Given),
+    Attribute("monitor", Object(MONITOR), Given),
+    Attribute("affinity", Map, Chosen),
     Attribute("anti_affinity", Map, Zero),
     Attribute("possible_owners", Set, Chosen),
+    Attribute("preferred_owners", List, Chosen),
     Attribute("start_after", Set, Zero),
     Attribute("disks", Objects(DISK), Zero),
     Attribute("nics", Objects(NIC), Zero),
@@ -72,6 +102,23 @@ const FIELDS: &[Attribute] = &[
     Attribute("force_stop", Flag, Unread),
     Attribute("disk_paths", Map, Output),
     Attribute("addresses", List, Output),
+];
+
+/// These may hold secrets. Marking them as sensitive would break every output that has a whole VM.
+const CONFIDENTIAL: [&str; 3] = ["oem_strings", "values", "monitor"];
+/// A change of one of these can make the cluster choose another machine type or revision.
+const MACHINE_INPUTS: &[&str] = &[
+    "machine",
+    "firmware",
+    "display",
+    "tpm",
+    "hyperv",
+    "secure_boot",
+    "boot_order",
+    "cdrom",
+    "cdrom2",
+    "disks",
+    "nics",
 ];
 
 static ATTRIBUTES: LazyLock<Vec<Attribute>> = LazyLock::new(|| {
@@ -155,6 +202,31 @@ fn review_settings(prior: &Value, config: &Value, notes: &mut Notes) -> Result<(
     Ok(())
 }
 
+/// Like [`review_settings`], for the values of the machine that the schema cannot check.
+fn review_machine(config: &Value) -> Result<()> {
+    if let Some(number) = config["machine_revision"].as_u64() {
+        ensure!(
+            u32::try_from(number).ok().and_then(Revision::from_number).is_some(),
+            "`machine_revision` is {number}; give 1 to {}",
+            Revision::NEWEST.number()
+        );
+    }
+    for device in items(&config["boot_order"]) {
+        ensure!(
+            !is_known(device) || BootDevice::from_word(text(device)).is_some(),
+            "`boot_order` has {device}; give disk, cdrom or network"
+        );
+    }
+    Ok(())
+}
+
+/// Asks for the definition of the VM, with its devices in the known order. Release 0.3 refuses a later field even if it
+/// is null.
+fn read_request(vm: Option<&str>, known: &Value) -> Value {
+    let part = json!({ "state": known["state"], "disks": known["disks"], "nics": known["nics"] });
+    json!({ "vm": vm, "definition": without_nulls(FIELDS, &part) })
+}
+
 /// The request for the planned changes. The cluster leaves the attributes alone that it lacks.
 fn request(id: &Value, wanted: &Wanted<'_>) -> Value {
     let mut definition = wanted.changes.clone();
@@ -165,6 +237,13 @@ fn request(id: &Value, wanted: &Wanted<'_>) -> Value {
         && wanted.planned["encrypt"] == true
     {
         definition["encrypt"] = true.into();
+    }
+    if MACHINE_INPUTS.iter().any(|name| wanted.is_changed(name)) {
+        for name in ["machine", "machine_revision"] {
+            if wanted.is_configured(name) && !wanted.planned[name].is_null() {
+                definition[name] = wanted.planned[name].clone();
+            }
+        }
     }
     if let Some(all) = definition.as_object_mut() {
         all.retain(|key, _| !["delete_disks", "force_stop"].contains(&key.as_str()));
@@ -230,13 +309,7 @@ impl Kind for Vm {
 
     fn find(&self, api: &Api, known: &Value) -> Result<Option<Value>> {
         let vm = known["id"].as_str().or(known["name"].as_str());
-        let definition =
-            json!({ "state": known["state"], "disks": known["disks"], "nics": known["nics"] });
-        let plan = unless_missing(api.send(
-            "POST",
-            "/definitions/plan",
-            &json!({ "vm": vm, "definition": definition }),
-        ))?;
+        let plan = unless_missing(api.send("POST", "/definitions/plan", &read_request(vm, known)))?;
         // An earlier release lacks the route, and that must not pass for a deleted VM.
         if plan.is_none() {
             let probe =
@@ -249,6 +322,10 @@ impl Kind for Vm {
         Ok(plan.map(|mut plan| {
             for key in ["id", "disk_paths", "addresses"] {
                 plan["current"][key] = plan[key].take();
+            }
+            // A data source would show them.
+            for key in CONFIDENTIAL.into_iter().filter(|key| known[key].is_null()) {
+                plan["current"][key] = Value::Null;
             }
             spread_settings(&mut plan["current"], known);
             plan["current"].take()
@@ -267,6 +344,7 @@ impl Kind for Vm {
     fn review(&self, api: &Api, prior: &Value, config: &Value, notes: &mut Notes) -> Result<()> {
         let name = text(if prior.is_null() { &config["name"] } else { &prior["name"] });
         review_settings(prior, config, notes)?;
+        review_machine(config)?;
         let image = |it: &&Value| it["name"].is_string() && it["image"].is_string();
         for (old, new) in items(&prior["disks"])
             .iter()
@@ -346,46 +424,4 @@ impl Kind for Vm {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn every_setting_is_an_attribute_that_reaches_the_cluster_and_returns() {
-        for setting in table::ALL {
-            let attributes = ATTRIBUTES.iter().filter(|it| it.0 == setting.name);
-            assert_eq!(attributes.count(), 1, "{setting:?}");
-        }
-        for setting in other_settings() {
-            let mut state = json!({ "settings": { setting.name: setting.example } });
-            spread_settings(&mut state, &Value::Null);
-            let wanted = Wanted::new(&ATTRIBUTES, &Value::Null, &state, &state);
-            let sent = request(&Value::Null, &wanted)["definition"].take();
-            let value = setting.read(text(&sent["settings"][setting.name]));
-            assert_eq!(value, setting.parse(setting.example), "{setting:?}");
-            assert!(sent[setting.name].is_null(), "{setting:?}");
-        }
-    }
-
-    #[test]
-    fn a_plan_refuses_a_bad_setting_and_notes_one_without_effect() {
-        let (prior, mut notes) = (json!({ "name": "web" }), Notes::default());
-        for bad in [json!({ "smbios_uuid": "x" }), json!({ "arbiter": "leas" })] {
-            assert!(review_settings(&Value::Null, &bad, &mut notes).is_err(), "{bad}");
-        }
-        for setting in other_settings() {
-            let config = json!({ setting.name: setting.example });
-            let mut notes = Notes::default();
-            review_settings(&prior, &config, &mut notes).unwrap();
-            assert_eq!(notes.len(), usize::from(setting.effect == Effect::Creation), "{config}");
-        }
-    }
-
-    #[test]
-    fn another_spelling_of_a_value_is_no_change() {
-        for (known, expected) in [("1m", "1m"), ("2m", "60s")] {
-            let mut state = json!({ "settings": { "heartbeat_restart": "60s" } });
-            spread_settings(&mut state, &json!({ "heartbeat_restart": known }));
-            assert_eq!(state["heartbeat_restart"], expected);
-        }
-    }
-}
+mod tests;
