@@ -305,12 +305,13 @@ pub fn check_whole(vm: &Vm) -> Result<(), Error> {
 }
 
 /// How long a backup waits for this task of its VM to end.
-fn wait_max(state: &State, task: TaskId) -> Duration {
+fn wait_max(state: &State, task: Option<TaskId>) -> Duration {
     use TaskKind::{Checkpoint, Migrate, MoveDisk, Save, SavePacked};
     let copies = |task: &bellwether_core::Task| {
         matches!(task.kind, Migrate | Save | SavePacked | Checkpoint | MoveDisk)
     };
-    if state.tasks.get(&task).is_none_or(copies) { COPY_WAIT_MAX } else { WAIT_MAX }
+    let of_vm = task.and_then(|id| state.tasks.get(&id));
+    if of_vm.is_none_or(copies) { COPY_WAIT_MAX } else { WAIT_MAX }
 }
 
 /// Returns why the VM cannot be backed up now (a revert, or an unreachable node), and how long to wait for that to

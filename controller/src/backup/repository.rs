@@ -11,7 +11,7 @@ use bellwether_core::tasks::exclusion::with_remedy;
 use bellwether_core::tasks::work::{Operation, Target};
 use bellwether_core::version::BACKUP_ORDER;
 use bellwether_proto::v1;
-use bellwether_types::{TaskId, VmId};
+use bellwether_types::VmId;
 use tokio::sync::OwnedMutexGuard;
 
 use super::damage::Unrecorded;
@@ -174,9 +174,8 @@ pub async fn prune(
     let pinned = pinned(controller, name);
     if pinned.contains(&job.delete_id) {
         let (state, id) = (controller.state(), &job.delete_id);
-        let task =
-            state.tasks_using(Target::Backup(id.clone())).next().map_or(TaskId(0), |it| it.id);
-        let by = if task.0 == 0 { String::new() } else { format!(" by task {task}") };
+        let task = state.tasks_using(Target::Backup(id.clone())).next().map(|it| it.id);
+        let by = task.map(|id| format!(" by task {id}")).unwrap_or_default();
         let text = format!("cannot delete backup {id}: it is being restored or read{by}");
         return Err(Error::refused(with_remedy(&text, task)));
     }

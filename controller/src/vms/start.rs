@@ -112,7 +112,8 @@ async fn begin_once(
     let has_begun = work.recall::<()>(kind.as_str()).is_some();
     if has_begun {
         let state = controller.state();
-        for later in state.tasks.values().filter(|it| work.id().is_none_or(|own| it.id >= own)) {
+        let since = work.id().map_or(Bound::Unbounded, Bound::Included);
+        for (_, later) in state.tasks.range((since, Bound::Unbounded)) {
             if later.vm == vm.id && later.kind == kind {
                 return Ok(Some(later.id));
             }

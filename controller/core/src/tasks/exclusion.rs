@@ -68,26 +68,54 @@ fn rule(new: Operation, running: Running) -> Option<Rule> {
 /// A task that blocks new work.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Obstacle {
-    pub task: TaskId,
+    /// `None` for work that is only in the leader's memory.
+    pub task: Option<TaskId>,
     /// The `Work::key` of the blocking task; empty for the task of a VM.
     pub key: String,
     /// Such as "VM web is busy with task 7 (migrate)".
     pub text: String,
 }
 
-/// Formats the message that `what` is in use by a task. The task's number is 0 if it is not in the replicated state.
-fn busy_with(what: &str, task: TaskId, subject: &str) -> String {
-    match task.0 {
-        0 => format!("{what} is busy with other work ({subject})"),
-        id => format!("{what} is busy with task {id} ({subject})"),
+/// Work that the leader is carrying out or committing, and that the replicated state may not have.
+#[derive(Clone, Debug)]
+pub struct LocalWork {
+    pub task: Option<TaskId>,
+    pub subject: String,
+    pub work: Work,
+}
+
+/// Running work, from the replicated state or from the leader's memory.
+struct OtherWork<'a> {
+    task: Option<TaskId>,
+    subject: &'a str,
+    pool: &'a str,
+    work: &'a Work,
+}
+
+impl<'a> OtherWork<'a> {
+    fn of_task(task: &'a ClusterTask) -> Option<Self> {
+        let work = task.work.as_ref()?;
+        Some(Self { task: Some(task.id), subject: &task.subject, pool: &task.pool, work })
+    }
+
+    fn of_local(local: &'a LocalWork) -> Self {
+        Self { task: local.task, subject: &local.subject, pool: "", work: &local.work }
     }
 }
 
-/// Appends to an error message what the user can do about the blocking task.
-pub fn with_remedy(text: &str, task: TaskId) -> String {
-    match task.0 {
-        0 => format!("{text}; wait for that, or see `bell task list`"),
-        id => format!(
+/// Formats the message that `what` is in use by other work.
+fn busy_with(what: &str, task: Option<TaskId>, subject: &str) -> String {
+    match task {
+        None => format!("{what} is busy with other work ({subject})"),
+        Some(id) => format!("{what} is busy with task {id} ({subject})"),
+    }
+}
+
+/// Appends to an error message what the user can do about the blocking work.
+pub fn with_remedy(text: &str, task: Option<TaskId>) -> String {
+    match task {
+        None => format!("{text}; wait for that, or see `bell task list`"),
+        Some(id) => format!(
             "{text}; wait for that with `bell task wait {id}`, or run `bell task cancel {id}`"
         ),
     }
@@ -100,11 +128,14 @@ impl State {
         &'a self,
         work: &Work,
         wanted: Rule,
-        local: impl IntoIterator<Item = &'a ClusterTask>,
+        local: impl IntoIterator<Item = &'a LocalWork>,
     ) -> Option<Obstacle> {
         let applies = |running| rule(work.operation, running) == Some(wanted);
-        let of_work = |task: &ClusterTask| {
-            let other = task.work.as_ref().filter(|it| it.key != work.key)?;
+        let of_work = |running: OtherWork<'_>| {
+            let other = running.work;
+            if other.key == work.key {
+                return None;
+            }
             // Once a restore has taken its irreversible step, its task only waits for the VM to start and for its disks
             // to fill. So it no longer blocks other work.
             if other.operation == Operation::RestoreBackup && other.is_committed {
@@ -116,9 +147,9 @@ impl State {
                 _ => is_exclusive(work, target) && applies(Running::Work(other.operation)),
             };
             let shared = work.targets.intersection(&other.targets).find(excludes)?;
-            let text =
-                busy_with(&self.target_name(shared), task.id, self.subject_for(work.vms(), task));
-            Some(Obstacle { task: task.id, key: other.key.clone(), text })
+            let subject = self.subject_for(work.vms(), &running);
+            let text = busy_with(&self.target_name(shared), running.task, subject);
+            Some(Obstacle { task: running.task, key: other.key.clone(), text })
         };
         let of_vm = |id| {
             let task = self.tasks.get(&self.blocking_task(self.vms.get(&id)?)?)?;
@@ -128,9 +159,11 @@ impl State {
             if work.operation == Operation::Backup && self.waits_while_off(id) {
                 return None;
             }
-            Some(Obstacle { task: task.id, key: String::new(), text })
+            Some(Obstacle { task: Some(task.id), key: String::new(), text })
         };
-        if let Some(obstacle) = self.active_cluster_tasks().chain(local).find_map(of_work) {
+        let recorded = self.active_cluster_tasks().filter_map(OtherWork::of_task);
+        let local = local.into_iter().map(OtherWork::of_local);
+        if let Some(obstacle) = recorded.chain(local).find_map(of_work) {
             return Some(obstacle);
         }
         if !applies(Running::VmTask) {
@@ -163,7 +196,7 @@ impl State {
     /// Formats the message that a VM is busy with one of its own tasks.
     pub fn busy_text(&self, vm: &str, task: TaskId) -> String {
         let (task, subject) = self.task_to_name(task);
-        busy_with(&format!("VM {vm}"), task, subject)
+        busy_with(&format!("VM {vm}"), Some(task), subject)
     }
 
     /// Like [`Self::busy_text`], as a rejection.
@@ -176,36 +209,34 @@ impl State {
     /// switchover.
     fn task_to_name(&self, id: TaskId) -> (TaskId, &str) {
         let Some(task) = self.tasks.get(&id) else { return (id, "a task") };
-        let is_outer = |outer: &&ClusterTask| {
-            task.is_for_switchover()
-                && outer.work.as_ref().is_some_and(|it| it.operation == Operation::Switchover)
-        };
-        let outer = self.tasks_using(Target::Vm(task.vm)).find(is_outer);
-        outer.map_or((id, task.kind.as_str()), |outer| {
-            (outer.id, self.subject_for([task.vm], outer))
-        })
+        if task.is_for_switchover() {
+            for outer in self.tasks_using(Target::Vm(task.vm)) {
+                if let Some(running) = OtherWork::of_task(outer)
+                    && running.work.operation == Operation::Switchover
+                {
+                    return (outer.id, self.subject_for([task.vm], &running));
+                }
+            }
+        }
+        (id, task.kind.as_str())
     }
 
-    /// Describes `task` for the users of these VMs. If the task is long work, and one of the VMs is in a pool other
-    /// than the task's, the description is only the name of the operation.
+    /// Describes `running` for the users of these VMs. If one of the VMs is in a pool other than the work's, the
+    /// description is only the name of the operation.
     fn subject_for<'a>(
         &self,
         vms: impl IntoIterator<Item = VmId>,
-        task: &'a ClusterTask,
+        running: &OtherWork<'a>,
     ) -> &'a str {
         let mut pools = vms.into_iter().filter_map(|id| Some(&self.vms.get(&id)?.profile.pool));
-        let is_hidden = pools.any(|pool| !pool.is_empty() && *pool != task.pool);
-        match &task.work {
-            Some(work) if is_hidden => work.operation.as_str(),
-            _ => &task.subject,
-        }
+        let is_hidden = pools.any(|pool| !pool.is_empty() && pool != running.pool);
+        if is_hidden { running.work.operation.as_str() } else { running.subject }
     }
 
     /// The end of an error message about a volume: "is still being created", with the task and the remedy.
     pub fn being_created(&self, path: &str) -> String {
-        let task =
-            self.tasks_using(Target::Volume(path.into())).next().map_or(TaskId(0), |it| it.id);
-        let by = if task.0 == 0 { String::new() } else { format!(" by task {task}") };
+        let task = self.tasks_using(Target::Volume(path.into())).next().map(|it| it.id);
+        let by = task.map(|id| format!(" by task {id}")).unwrap_or_default();
         with_remedy(&format!("is still being created{by}"), task)
     }
 

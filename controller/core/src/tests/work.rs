@@ -138,12 +138,15 @@ fn a_task_conflict_names_the_blocking_task_and_never_blocks_a_failover() {
     );
     assert_eq!(obstacle(&model, Operation::Backup, vm, Rule::Refused), None);
     assert_eq!(
-        obstacle(&model, Operation::Backup, vm, Rule::Waits).map(|it| it.task),
+        obstacle(&model, Operation::Backup, vm, Rule::Waits).and_then(|it| it.task),
         Some(revert)
     );
     model.apply(end_work(revert, Ok(())));
     let Outcome::Task(save) = model.begin(vm, TaskKind::Save) else { panic!("refused") };
-    assert_eq!(obstacle(&model, Operation::Backup, vm, Rule::Waits).map(|it| it.task), Some(save));
+    assert_eq!(
+        obstacle(&model, Operation::Backup, vm, Rule::Waits).and_then(|it| it.task),
+        Some(save)
+    );
     begin(&mut model, work(Operation::Switchover, vm));
     for rule in [Rule::Refused, Rule::Waits] {
         assert_eq!(obstacle(&model, Operation::SiteFailover, vm, rule), None);
@@ -165,7 +168,7 @@ fn a_switchover_blocks_clones_and_refusals_name_it_rather_than_its_save_task() {
     let (mut model, vm) = cluster();
     let switchover = begin(&mut model, work(Operation::Switchover, vm));
     let refusal = model.state.obstacle(&work(Operation::Clone, vm), Rule::Refused, []);
-    assert_eq!(refusal.map(|it| it.task), Some(switchover));
+    assert_eq!(refusal.and_then(|it| it.task), Some(switchover));
     let by = String::from(crate::Actor::Switchover("ann".into()));
     model.apply(Change::BeginTask(TaskRequest { vm, kind: TaskKind::Save, node: None, by }));
     let Outcome::Rejected(refusal) = model.begin(vm, TaskKind::Migrate) else { panic!("accepted") };
@@ -184,7 +187,7 @@ fn checkpoint_names_conflict_only_within_a_vm_and_a_running_plan_is_locked() {
         |operation| Work { targets: [Target::Plan("p".into())].into(), ..work(operation, vm) };
     let first = begin(&mut model, checkpoint("first", vm, "a"));
     let run = begin(&mut model, plan(Operation::RecoveryPlan));
-    let in_the_way = |work| model.state.obstacle(&work, Rule::Refused, []).map(|it| it.task);
+    let in_the_way = |work| model.state.obstacle(&work, Rule::Refused, []).and_then(|it| it.task);
     assert_eq!(in_the_way(checkpoint("second", vm, "a")), Some(first));
     assert_eq!(in_the_way(checkpoint("second", vm, "b")), None);
     assert_eq!(in_the_way(checkpoint("second", VmId::from_uuid(Default::default()), "a")), None);

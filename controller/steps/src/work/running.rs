@@ -6,8 +6,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bellwether_core::command::Change;
-use bellwether_core::tasks::cluster_task::{ClusterTask, ClusterTaskKind};
-use bellwether_core::tasks::exclusion::{Obstacle, Rule, with_remedy};
+use bellwether_core::tasks::exclusion::{LocalWork, Obstacle, Rule, with_remedy};
 use bellwether_core::tasks::work::{Operation, Target, Work, WorkChange};
 use bellwether_core::{Outcome, State, version};
 use bellwether_types::TaskId;
@@ -35,7 +34,7 @@ pub struct Begin {
 /// The tasks that this leader is carrying out. `T` is a [`Run`], with whatever else its job needs.
 pub struct Running<T> {
     tasks: Mutex<Vec<Arc<T>>>,
-    reserved: Mutex<Vec<Weak<ClusterTask>>>,
+    reserved: Mutex<Vec<Weak<LocalWork>>>,
     /// A lock that is held from the check for conflicting work until the new work's targets are registered.
     admission: Mutex<()>,
 }
@@ -49,7 +48,7 @@ impl<T> Default for Running<T> {
 /// Keeps tasks that conflict with a request from beginning. Hold it until the request has committed its change.
 #[must_use]
 pub struct Reservation {
-    _outline: Arc<ClusterTask>,
+    _outline: Arc<LocalWork>,
 }
 
 fn refused<L: Log>(Obstacle { task, text, .. }: &Obstacle) -> L::Error {
@@ -57,13 +56,15 @@ fn refused<L: Log>(Obstacle { task, text, .. }: &Obstacle) -> L::Error {
 }
 
 /// Copies only those fields of a task that the check for conflicts needs.
-fn outline(id: Option<TaskId>, subject: String, work: &Work) -> ClusterTask {
-    // A `ClusterTask` needs an ID. No task has the ID 0, and refusals do not name it.
-    let id = id.unwrap_or(TaskId(0));
-    let Work { operation, is_committed, .. } = *work;
-    let (key, targets) = (work.key.clone(), work.targets.clone());
-    let work = Some(Work { key, operation, targets, is_committed, ..Work::default() });
-    ClusterTask { work, ..ClusterTask::new(id, ClusterTaskKind::Work, subject, String::new(), 0) }
+fn outline(task: Option<TaskId>, subject: String, work: &Work) -> LocalWork {
+    let work = Work {
+        key: work.key.clone(),
+        operation: work.operation,
+        targets: work.targets.clone(),
+        is_committed: work.is_committed,
+        ..Work::default()
+    };
+    LocalWork { task, subject, work }
 }
 
 impl<L: Log, T: Deref<Target = Run<L>>> Running<T> {
@@ -91,7 +92,7 @@ impl<L: Log, T: Deref<Target = Run<L>>> Running<T> {
         self.find(uses).is_some() || state.running_work().any(uses)
     }
 
-    fn outlines(&self) -> Vec<ClusterTask> {
+    fn outlines(&self) -> Vec<LocalWork> {
         let of = |task: &Arc<T>| {
             let Record { begun, subject, work } = &*task.record.lock();
             outline(begun.id(), subject.clone(), work)
@@ -109,7 +110,7 @@ impl<L: Log, T: Deref<Target = Run<L>>> Running<T> {
 
     /// The other work that this work must wait for now, if any, according to the table of conflicting operations.
     pub fn awaited(&self, run: &Run<L>) -> Option<Obstacle> {
-        let work = run.read(|work| outline(None, String::new(), work)).work?;
+        let work = run.read(|work| outline(None, String::new(), work)).work;
         self.obstacle(&run.log, &work, Rule::Waits)
     }
 
@@ -161,7 +162,10 @@ impl<L: Log, T: Deref<Target = Run<L>>> Running<T> {
     /// Waits briefly for conflicting work that is already ending. A user who has interrupted a command can then repeat
     /// it at once, without being refused.
     async fn await_ending(&self, log: &L, Obstacle { task, key, .. }: &Obstacle) {
-        let is_over = |state: &State| state.any_task(*task).is_none_or(|it| it.has_ended());
+        let is_over = |state: &State| match task {
+            Some(id) => state.any_task(*id).is_none_or(|it| it.has_ended()),
+            None => true,
+        };
         let ended = async {
             match self.find(|work| work.key == *key) {
                 Some(other) if other.canceller(&log.state()).is_some() => {
