@@ -3,6 +3,8 @@
 //! Two kinds of task meet here. The *work* is the long-running [`Task`] of a request. The start or stop is a *VM task*,
 //! which the work begins and the leader's executor carries out.
 
+use std::ops::Bound;
+
 use bellwether_core::{Outcome, State, TaskKind};
 use bellwether_proto::v1;
 use bellwether_types::TaskId;

@@ -71,7 +71,8 @@ pub fn check(
 /// Whether a reported path is `<storage>/state/<vm>.<epoch>.<n>.state`. State that was sent over the network has no
 /// file, so its name is not accepted.
 pub fn is_file_of(path: &Path, storage: &Path, vm: VmId, epoch: Epoch) -> bool {
-    has_name(path, storage, vm, epoch, EXTENSION)
+    // `Path` ignores a trailing `/` or `/.`, with which the file would not open.
+    path.to_string_lossy().ends_with(EXTENSION) && has_name(path, storage, vm, epoch, EXTENSION)
 }
 
 fn has_name(path: &Path, storage: &Path, vm: VmId, epoch: Epoch, extension: &str) -> bool {

@@ -466,7 +466,7 @@ fn a_mover_cannot_give_an_arriving_vm_other_files() {
     for name in [format!("{ID}.4.1"), format!("{WEB}.3.1"), format!("{WEB}.4./../1")] {
         assert!(!arrives(&disk, &kernel, &format!("/here/state/{name}.state")), "{name}");
     }
-    for name in ["4.+1.state", "4.01.state", "4.1.direct"] {
+    for name in ["4.+1.state", "4.01.state", "4.1.direct", "4.1.state/"] {
         assert!(!arrives(&disk, &kernel, &format!("/here/state/{WEB}.{name}")), "{name}");
     }
 }
