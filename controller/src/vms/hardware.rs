@@ -1,8 +1,9 @@
 //! Converts the hardware fields of a request into a list of changes.
 
-use std::path::PathBuf;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 
-use bellwether_core::{HardwareChange, State};
+use bellwether_core::{HardwareChange, State, Vm};
 use bellwether_proto::{cpu_model, machine_revision, v1};
 use bellwether_types::Arbiter;
 use bellwether_types::vm::settings::Assignment;
@@ -131,4 +132,100 @@ pub fn check_sector_size(spec: &Spec, disk: &v1::Disk) -> Result<(), Error> {
         "the partitions on {} depend on its sector size; to change that anyway, remove the disk and add it again with sector-size=",
         disk.path
     )))
+}
+
+/// Refuses changes that give a disk another sector size than it was attached with. `next` is the result of `wanted`.
+///
+/// The size is stored by slot, and the changes are applied one by one, so a disk that passes through another's slot
+/// overwrites the size of that one. The replicated state machine must keep deciding that way.
+pub fn check_sector_sizes_last(
+    vm: &Vm,
+    wanted: &[HardwareChange],
+    next: &Spec,
+) -> Result<(), Error> {
+    let mut slots = BTreeSet::new();
+    for (position, disk) in next.disks.iter().enumerate() {
+        if !slots.insert(disk.slot_at(position)) {
+            // Validation refuses this, and names the real cause.
+            return Ok(());
+        }
+    }
+    for disk in &next.disks {
+        if next.has_large_sectors(&disk.path) != is_attached_as_large(vm, wanted, &disk.path) {
+            return Err(Error::refused(format!(
+                "this change of slots would alter the sector size of {}, and make its data unreadable; stop the VM, \
+                 and move one disk at a time, through a free slot",
+                disk.path.display()
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Whether the latest addition of a disk, be it wanted, pending or done, gave it large sectors.
+fn is_attached_as_large(vm: &Vm, wanted: &[HardwareChange], path: &Path) -> bool {
+    for change in vm.changes.iter().chain(wanted).rev() {
+        match change {
+            HardwareChange::AddDisk(disk) if disk.path == path => return false,
+            HardwareChange::AddLargeDisk(disk) if disk.path == path => return true,
+            _ => {}
+        }
+    }
+    vm.spec.has_large_sectors(path)
+}
+
+#[cfg(test)]
+mod tests {
+    use bellwether_types::VmRules;
+
+    use super::*;
+    use crate::vms::provision::new_id;
+
+    fn raw(path: &str) -> v1::Disk {
+        v1::Disk { path: path.into(), format: "raw".into(), ..Default::default() }
+    }
+
+    /// The disk `/small` is in slot 0, and `/large` in slot 1.
+    fn vm_with_both_sizes() -> Vm {
+        let message = v1::VmSpec {
+            name: "web".into(),
+            vcpus: 1,
+            memory_mib: 64,
+            disks: vec![raw("/small"), raw("/large")],
+            ..Default::default()
+        };
+        let mut spec = Spec::try_from(message).unwrap();
+        spec.set_large_sectors(Path::new("/large"), true);
+        Vm::new(new_id(), spec, VmRules::default(), 0)
+    }
+
+    fn moving(path: &str, slot: u8) -> HardwareChange {
+        let mut disk = DiskSpec::raw(path);
+        disk.options.slot = Some(slot);
+        HardwareChange::SetDisk(disk)
+    }
+
+    fn is_allowed(vm: &Vm, wanted: &[HardwareChange]) -> bool {
+        check_sector_sizes_last(vm, wanted, &vm.spec_with(wanted).unwrap()).is_ok()
+    }
+
+    #[test]
+    fn disks_with_different_sector_sizes_cannot_swap_slots() {
+        let mut vm = vm_with_both_sizes();
+        assert!(!is_allowed(&vm, &[moving("/small", 1), moving("/large", 0)]));
+        assert!(!is_allowed(&vm, &[moving("/large", 0), moving("/small", 1)]));
+        assert!(is_allowed(&vm, &[moving("/large", 2), moving("/small", 1)]));
+        // The last move replaces the first, so the pending changes become a swap.
+        vm.changes = vec![moving("/large", 2), moving("/small", 1)];
+        assert!(!is_allowed(&vm, &[moving("/large", 0)]));
+    }
+
+    #[test]
+    fn a_disk_that_is_attached_again_may_get_another_sector_size() {
+        let mut vm = vm_with_both_sizes();
+        let again = HardwareChange::AddDisk(DiskSpec::raw("/large"));
+        assert!(is_allowed(&vm, &[HardwareChange::RemoveDisk("/large".into()), again.clone()]));
+        vm.changes = vec![again];
+        assert!(is_allowed(&vm, &[moving("/large", 3)]));
+    }
 }

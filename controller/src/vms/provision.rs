@@ -9,7 +9,7 @@ use bellwether_core::backup::Restoring;
 use bellwether_core::command::Change;
 use bellwether_core::storage::catalog::{CopiedAt, VolumeKind};
 use bellwether_core::tasks::work;
-use bellwether_core::vm::hardware::drives::{disk_on, is_hard_disk};
+use bellwether_core::vm::hardware::drives::{append, disk_on, is_hard_disk};
 use bellwether_core::vm::profile::Profile;
 use bellwether_proto::v1;
 use bellwether_types::encryption::is_encrypted;
@@ -89,7 +89,14 @@ fn require_encrypted(spec: &Spec, new_places: &[usize]) -> Result<(), Error> {
 fn plan_seed(spec: &mut Spec) -> usize {
     let first = spec.disks.iter().find(|disk| is_hard_disk(disk));
     let (bus, place) = (first.map(|disk| disk.options.bus).unwrap_or_default(), spec.disks.len());
-    spec.disks.push(DiskSpec { read_only: true, ..disk_on(bus, placeholder(place)) });
+    let seed = DiskSpec { read_only: true, ..disk_on(bus, placeholder(place)) };
+    let is_slot_taken =
+        spec.disks.iter().enumerate().any(|(index, disk)| disk.slot_at(index) == place);
+    if is_slot_taken {
+        append(spec, seed);
+    } else {
+        spec.disks.push(seed);
+    }
     place
 }
 

@@ -75,6 +75,7 @@ async fn change_vm(
     let mut _requested = None;
     if !hardware.is_empty() {
         let spec = vm.spec_with(&hardware).map_err(refusal)?;
+        super::hardware::check_sector_sizes_last(&vm, &hardware, &spec)?;
         inspect(controller, &spec, Some(&vm.spec)).await?;
         _requested = Some(check_unshared(controller, vm.id, &spec).await?);
         // Add an NVRAM disk only if the VM had none. If a request removes the existing NVRAM disk, it is refused,

@@ -5,6 +5,7 @@ use std::sync::LazyLock;
 use anyhow::{Context, Result, ensure};
 use bellwether_types::vm::settings::{self, Effect, Setting, Shape, table};
 use bellwether_types::vm::{BootDevice, Revision};
+use bellwether_types::{DISKS_MAX, NICS_MAX};
 use serde_json::{Value, json};
 
 use crate::api::{Api, escape, unless_missing};
@@ -220,6 +221,46 @@ fn review_machine(config: &Value) -> Result<()> {
     Ok(())
 }
 
+/// Like [`review_settings`], for the options of disks and NICs.
+fn review_device_options(config: &Value) -> Result<()> {
+    for disk in items(&config["disks"]) {
+        ensure!(disk["serial"] != "", "a disk's `serial` is empty; give one, or leave it out");
+        if let Some(bytes) = disk["sector_bytes"].as_u64() {
+            ensure!(matches!(bytes, 512 | 4096), "`sector_bytes` is {bytes}; give 512 or 4096");
+        }
+    }
+    for (key, slots) in [("disks", DISKS_MAX), ("nics", NICS_MAX)] {
+        for slot in items(&config[key]).iter().filter_map(|device| device["slot"].as_u64()) {
+            ensure!(slot < slots as u64, "a `slot` in `{key}` is {slot}; give 0 to {}", slots - 1);
+        }
+    }
+    Ok(())
+}
+
+/// An empty command removes the monitor, so the cluster would never return its other attributes.
+fn review_monitor(monitor: &Value) -> Result<()> {
+    if monitor["command"] != "" {
+        return Ok(());
+    }
+    for &Attribute(name, ..) in MONITOR {
+        ensure!(
+            name == "command" || monitor[name].is_null(),
+            "`monitor` has an empty command, which removes it; give a command, or leave `{name}` out"
+        );
+    }
+    Ok(())
+}
+
+/// Reads a VM with all fields. Release 0.3 refuses `full`, so that is sent only after a reply has shown a later field.
+fn read_in_full(mut request: Value, send: impl Fn(&Value) -> Result<Value>) -> Result<Value> {
+    let plan = send(&request)?;
+    if plan["current"]["cdrom2"].is_null() {
+        return Ok(plan);
+    }
+    request["full"] = true.into();
+    send(&request)
+}
+
 /// Asks for the definition of the VM, with its devices in the known order. Release 0.3 refuses a later field even if it
 /// is null.
 fn read_request(vm: Option<&str>, known: &Value) -> Value {
@@ -271,21 +312,32 @@ fn feasible_plan(api: &Api, request: &Value) -> Result<Value> {
     Ok(plan)
 }
 
-/// Says what happens to each disk and NIC. Terraform shows a list by positions, which hides that.
-fn review_devices(api: &Api, prior: &Value, config: &Value, notes: &mut Notes) -> Result<()> {
+/// Asks for the plan of the changes that Terraform's own plan hides.
+fn review_request(prior: &Value, config: &Value) -> Value {
     let wanted = Wanted::new(&ATTRIBUTES, prior, config, config);
     let (mut definition, mut clear) = (json!({}), Vec::new());
-    for key in ["disks", "nics", "encrypt"] {
+    for key in ["disks", "nics", "encrypt", "values", "oem_strings"] {
         if wanted.is_changed(key) && is_known(&config[key]) {
             definition[key] = wanted.changes[key].clone();
         }
-        if definition[key] == json!([]) {
+        if definition[key] == json!([]) || definition[key] == json!({}) {
             clear.push(key);
         }
     }
-    let request = json!({ "vm": prior["id"], "definition": definition, "clear": clear });
-    for change in items(&feasible_plan(api, &request)?["changes"]) {
-        notes.push(format!("VM {}: {}", text(&prior["name"]), text(change)));
+    json!({ "vm": prior["id"], "definition": definition, "clear": clear })
+}
+
+/// Says what happens to each disk and NIC, which Terraform hides by showing a list by positions. It also says what happens
+/// to the guest values and OEM strings, which the state lacks until they are first configured.
+fn review_devices(api: &Api, prior: &Value, config: &Value, notes: &mut Notes) -> Result<()> {
+    let vm = text(&prior["name"]);
+    for change in items(&feasible_plan(api, &review_request(prior, config))?["changes"]) {
+        notes.push(format!("VM {vm}: {}", text(change)));
+    }
+    for key in ["values", "oem_strings"] {
+        if prior[key].is_null() && !is_known(&config[key]) {
+            notes.push(format!("VM {vm}: `{key}` replaces any that the VM has now"));
+        }
     }
     Ok(())
 }
@@ -309,7 +361,8 @@ impl Kind for Vm {
 
     fn find(&self, api: &Api, known: &Value) -> Result<Option<Value>> {
         let vm = known["id"].as_str().or(known["name"].as_str());
-        let plan = unless_missing(api.send("POST", "/definitions/plan", &read_request(vm, known)))?;
+        let send = |request: &Value| api.send("POST", "/definitions/plan", request);
+        let plan = unless_missing(read_in_full(read_request(vm, known), send))?;
         // An earlier release lacks the route, and that must not pass for a deleted VM.
         if plan.is_none() {
             let probe =
@@ -345,6 +398,8 @@ impl Kind for Vm {
         let name = text(if prior.is_null() { &config["name"] } else { &prior["name"] });
         review_settings(prior, config, notes)?;
         review_machine(config)?;
+        review_device_options(config)?;
+        review_monitor(&config["monitor"])?;
         let image = |it: &&Value| it["name"].is_string() && it["image"].is_string();
         for (old, new) in items(&prior["disks"])
             .iter()

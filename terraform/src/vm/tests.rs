@@ -97,3 +97,45 @@ fn another_spelling_of_a_value_is_no_change() {
         assert_eq!(state["heartbeat_restart"], expected);
     }
 }
+
+#[test]
+fn a_plan_refuses_device_options_and_monitors_that_would_never_converge() {
+    let disks = json!([{ "serial": "A", "sector_bytes": 4096, "slot": 15 }, { "slot": UNKNOWN }]);
+    review_device_options(&json!({ "disks": disks, "nics": [{ "slot": 7 }] })).unwrap();
+    for bad in [
+        json!({ "disks": [{ "serial": "" }] }),
+        json!({ "disks": [{ "sector_bytes": 0 }] }),
+        json!({ "disks": [{ "slot": 16 }] }),
+        json!({ "nics": [{ "slot": 8 }] }),
+    ] {
+        assert!(review_device_options(&bad).is_err(), "{bad}");
+    }
+    for fine in [Value::Null, json!({ "command": "" }), json!({ "command": "a", "failures": 5 })] {
+        review_monitor(&fine).unwrap();
+    }
+    assert!(review_monitor(&json!({ "command": "", "failures": 5 })).is_err());
+}
+
+#[test]
+fn a_plan_reviews_values_and_oem_strings_that_the_state_lacks() {
+    let prior = json!({ "id": "imported" });
+    let config = json!({ "values": { "a": "b" }, "oem_strings": ["c"] });
+    assert_eq!(review_request(&prior, &config)["definition"], config);
+    let emptying = review_request(&prior, &json!({ "values": {}, "oem_strings": [] }));
+    assert_eq!(emptying["clear"], json!(["values", "oem_strings"]));
+    assert_eq!(review_request(&prior, &json!({}))["definition"], json!({}));
+}
+
+#[test]
+fn only_a_cluster_that_knows_the_flag_is_asked_for_all_fields() {
+    let released = |request: &Value| -> Result<Value> {
+        ensure!(request.get("full").is_none(), "unknown field");
+        Ok(json!({ "current": { "name": "web" } }))
+    };
+    read_in_full(json!({ "vm": "web" }), released).unwrap();
+    let later = |request: &Value| -> Result<Value> {
+        let machine = if request["full"] == true { json!("pc-1") } else { Value::Null };
+        Ok(json!({ "current": { "cdrom2": "", "machine": machine } }))
+    };
+    assert_eq!(read_in_full(json!({ "vm": "web" }), later).unwrap()["current"]["machine"], "pc-1");
+}

@@ -11,9 +11,9 @@ use bellwether_core::storage::catalog::{VolumeKind, VolumeState};
 use bellwether_core::tasks::work::{Operation, Target};
 use bellwether_planner::Power;
 use bellwether_proto::v1;
-use bellwether_types::TaskId;
 use bellwether_types::vm::settings::Holder;
 use bellwether_types::vm::{Os, SECOND_CD_SERIAL};
+use bellwether_types::{DISKS_MAX, NICS_MAX, TaskId};
 use futures::TryStreamExt;
 use tokio::time::timeout;
 
@@ -57,6 +57,10 @@ pub async fn run(
             create(controller, requester, plan, request.definition.clone().unwrap_or_default())
                 .await?;
         (request.vm, notes) = (created.vm_id, created.notes);
+        let pool = find_vm(controller, &requester.scope, &request.vm)?.profile.pool;
+        if !requester.scope.has(Permission::VmEdit, &pool) {
+            remove_secrets(&mut request);
+        }
         plan = Plan::new(controller, requester, &request).await?;
         plan.check(controller, requester, &request)?;
     }
@@ -79,6 +83,16 @@ pub async fn run(
     let after = Plan::new(controller, requester, &request).await?.into_message();
     notes.extend(after.changes.iter().map(|it| format!("still differs: {it}")));
     Ok(v1::VmPlan { changes, notes: [notes, after.notes].concat(), ..after })
+}
+
+/// The creation has set them. To a caller who may not read them, they would look like changes that are still to be made.
+fn remove_secrets(request: &mut v1::DefineVmRequest) {
+    request.clear.retain(|key| key != "oem_strings" && key != "values");
+    if let Some(definition) = &mut request.definition {
+        definition.oem_strings.clear();
+        definition.values.clear();
+        definition.monitor = None;
+    }
 }
 
 /// Waits for a failover, and for what an interrupted request has begun.
@@ -138,6 +152,9 @@ async fn create(
     let mut settings = plan.settings;
     hardware.take_settings(&mut settings);
     let mut disks = plan.hardware.add_disks;
+    let mut nics = plan.hardware.add_nics;
+    choose_slots(disks.iter_mut().map(|disk| &mut disk.slot).collect(), DISKS_MAX);
+    choose_slots(nics.iter_mut().map(|nic| &mut nic.slot).collect(), NICS_MAX);
     for (cd, serial) in [(plan.hardware.cdrom, ""), (plan.hardware.second_cdrom, SECOND_CD_SERIAL)]
     {
         let Some(cd) = cd else { continue };
@@ -156,7 +173,7 @@ async fn create(
         machine_revision: wanted.machine_revision(),
         oem_strings: wanted.oem_strings.clone(),
         disks,
-        nics: plan.hardware.add_nics,
+        nics,
         ..Default::default()
     };
     spec.take_settings(&mut settings.with_defaults());
@@ -180,6 +197,25 @@ async fn create(
     };
     let creating = requester.needing(Permission::VmCreate);
     result_of(provision_vm(controller, &creating, request).await?).await
+}
+
+/// Gives each device without a slot a free one, after the earlier devices if possible, because a guest numbers devices in
+/// slot order. A slot that follows from the position stays unset.
+fn choose_slots(slots: Vec<&mut Option<u32>>, slots_max: usize) {
+    let mut taken = Vec::from_iter(slots.iter().filter_map(|slot| **slot));
+    let mut after_earlier = 0;
+    for (position, slot) in (0_u32..).zip(slots) {
+        if slot.is_none() {
+            let mut candidates = (after_earlier..slots_max as u32).chain(0..slots_max as u32);
+            // Validation refuses a VM with too many devices.
+            let Some(free) = candidates.find(|it| !taken.contains(it)) else { return };
+            taken.push(free);
+            if free != position {
+                *slot = Some(free);
+            }
+        }
+        after_earlier = after_earlier.max(slot.unwrap_or(position).saturating_add(1));
+    }
 }
 
 /// The CD gets the slot of its position, unless a disk has asked for that one.

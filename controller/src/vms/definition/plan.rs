@@ -1,5 +1,6 @@
 //! Plans the requests that make a VM match its definition, and checks that the caller may make them.
 
+use bellwether_core::Vm;
 use bellwether_core::access::auth::Permission;
 use bellwether_core::storage::catalog::check_name;
 use bellwether_planner::{CurrentVm, DiskPlan, NicPlan, Options, Power, Size, WantedVm, Wording};
@@ -14,6 +15,7 @@ use crate::scope::Requester;
 use crate::scope::censor::censored;
 use crate::scope::lookup::find_vm;
 use crate::vms::deletion::precheck_deletion;
+use crate::vms::hardware;
 
 const DEVICES_MAX: usize = 16;
 const OPTIONS: Options = Options { moves_disks: true, wording: Wording::Definition };
@@ -26,6 +28,8 @@ pub struct Plan {
     /// One line for each change.
     pub changes: Vec<String>,
     problem: Option<String>,
+    /// Whether the definition empties a list or map that the caller may not read.
+    clears_secrets: bool,
 
     /// The plain settings that the definition gives.
     pub settings: Values,
@@ -57,8 +61,9 @@ impl Plan {
         }
         let mut current = CurrentVm::default();
         let mut is_elsewhere = false;
-        if let Some(vm) = defined_vm(controller, &requester.scope, request)? {
-            current = translate::current_vm(controller, requester, &vm).await?;
+        let existing = defined_vm(controller, &requester.scope, request)?;
+        if let Some(vm) = &existing {
+            current = translate::current_vm(controller, requester, vm).await?;
             // While the other site runs the VM, its copy here is meant to be stopped.
             is_elsewhere = !controller.state().is_owned(vm.id);
             if definition.state() == "running" && is_elsewhere {
@@ -67,6 +72,9 @@ impl Plan {
         }
         let wanted = translate::wanted_vm(controller, &requester.scope, request, &current)?;
         let mut plan = Self::compare(&definition, &wanted, &current);
+        if !request.full {
+            translate::remove_unasked(&mut plan.current, &wanted, &definition);
+        }
         // A client may send the current definition back, and the cluster would still refuse these fields.
         if controller.state().version < NAMED_VERSION {
             plan.current.remove_version_4_fields();
@@ -79,6 +87,12 @@ impl Plan {
             }
             plan.check_deletion(controller, requester);
             return Ok(plan);
+        }
+        if let Some(vm) = &existing {
+            plan.check_sector_sizes(vm);
+            if !requester.scope.has(Permission::VmEdit, &vm.profile.pool) {
+                plan.add_hidden_clearings(&wanted);
+            }
         }
         let is_id = |word: &String| {
             find_vm(controller, &requester.scope, word).is_ok_and(|vm| vm.spec.name != *word)
@@ -179,6 +193,37 @@ impl Plan {
         self.hardware.remove_nics = nics.remove.into_iter().map(|it| it.id).collect();
     }
 
+    /// Finds a change of slots that `SetVm` would refuse only after the earlier steps.
+    fn check_sector_sizes(&mut self, vm: &Vm) {
+        if self.problem.is_some() || self.hardware.set_disks.is_empty() {
+            return;
+        }
+        let of_attached_disks = v1::HardwareChanges {
+            remove_disks: self.hardware.remove_disks.clone(),
+            set_disks: self.hardware.set_disks.clone(),
+            ..Default::default()
+        };
+        // The apply reports any other refusal, with its own code.
+        let Ok(changes) = hardware::changes(of_attached_disks) else { return };
+        let Ok(next) = vm.spec_with(&changes) else { return };
+        if let Err(error) = hardware::check_sector_sizes_last(vm, &changes, &next) {
+            self.problem = Some(error.message().to_owned());
+        }
+    }
+
+    /// Hidden secrets look empty, so the planner finds no change in emptying them. It counts as one even if the VM has
+    /// none, because the caller may not learn that.
+    fn add_hidden_clearings(&mut self, wanted: &WantedVm) {
+        if wanted.oem_strings.as_ref().is_some_and(|strings| strings.is_empty()) {
+            self.changes.push("remove any OEM strings".into());
+            self.clears_secrets = true;
+        }
+        if wanted.values.as_ref().is_some_and(|values| values.is_empty()) {
+            self.changes.push("remove any guest values".into());
+            self.clears_secrets = true;
+        }
+    }
+
     /// Finds what would refuse the deletion only after the VM was stopped for it.
     fn check_deletion(&mut self, controller: &Controller, requester: &Requester) {
         let Ok(id) = self.vm.id.parse() else { return };
@@ -224,7 +269,8 @@ impl Plan {
             (exists && self.pool.is_some(), Permission::AccessManage, "", "changing a VM's pool"),
             (!self.moves.is_empty(), Permission::StorageManage, "", "moving or encrypting a disk"),
             (
-                exists && (self.sets_vm() || self.edit != Default::default()),
+                exists
+                    && (self.sets_vm() || self.edit != Default::default() || self.clears_secrets),
                 Permission::VmEdit,
                 &pool,
                 "changing a VM",

@@ -12,6 +12,7 @@ use bellwether_proto::{machine_revision, v1};
 use bellwether_types::text::excerpt;
 use bellwether_types::vm::settings::{Group, Values};
 use bellwether_types::vm::{Hardware, MachineType};
+use bellwether_types::{Discard, DiskCache, DiskErrorPolicy, Spoofing};
 
 use crate::base::controller::Controller;
 use crate::base::error::Error;
@@ -158,13 +159,13 @@ fn wanted_disk(disk: &v1::DiskDefinition, existing: Option<Volume>) -> WantedDis
         options: DiskOptions {
             burst_ms: disk.burst_ms,
             bus: disk.bus.clone(),
-            cache: disk.cache.clone(),
-            discard: disk.discard.clone(),
+            cache: word_or(disk.cache.as_deref(), DiskCache::default().as_str()),
+            discard: word_or(disk.discard.as_deref(), Discard::default().as_str()),
             // A managed disk is always raw.
             format: None,
             iops: disk.iops,
             mib_s: disk.mib_s,
-            on_error: disk.on_error.clone(),
+            on_error: word_or(disk.on_error.as_deref(), DiskErrorPolicy::default().as_str()),
             read_only: disk.read_only,
             sector_bytes: disk.sector_bytes.filter(|bytes| *bytes != 0),
             serial: disk.serial.clone().filter(|serial| !serial.is_empty()),
@@ -182,8 +183,14 @@ fn wanted_nic(nic: &v1::NicDefinition) -> WantedNic {
         isolated: nic.isolated,
         link: nic.link.clone(),
         slot: nic.slot,
-        spoofing: nic.spoofing.clone(),
+        spoofing: word_or(nic.spoofing.as_deref(), Spoofing::default().as_str()),
     }
+}
+
+/// The cluster takes an empty word as the default, and returns the default's name.
+fn word_or(given: Option<&str>, default: &str) -> Option<String> {
+    let word = given?;
+    Some(if word.is_empty() { default } else { word }.to_owned())
 }
 
 /// The machine type that the definition names, or else the one that it needs. This also checks the boot order.
@@ -261,6 +268,38 @@ pub fn definition_of(current: &CurrentVm, wanted: &WantedVm, plan: &Plan) -> v1:
         }
     }
     definition
+}
+
+/// Removes the fields from `current` that harm a client of release 0.3, unless the request has them.
+///
+/// Such a client logs the secrets. If it edits the definition and sends it back, an echoed machine keeps the cluster from
+/// choosing the one that the edit needs. An entry that it copies or renames for another device would pass on the slot,
+/// the serial number and the sector size.
+pub fn remove_unasked(current: &mut v1::VmDefinition, wanted: &WantedVm, given: &v1::VmDefinition) {
+    if wanted.oem_strings.is_none() {
+        current.oem_strings.clear();
+    }
+    if wanted.values.is_none() {
+        current.values.clear();
+    }
+    keep_if_given(&mut current.monitor, given.monitor.is_some());
+    keep_if_given(&mut current.machine, given.machine.is_some());
+    keep_if_given(&mut current.machine_revision, given.machine_revision.is_some());
+    for (position, disk) in current.disks.iter_mut().enumerate() {
+        let given = given.disks.get(position).cloned().unwrap_or_default();
+        keep_if_given(&mut disk.slot, given.slot.is_some());
+        keep_if_given(&mut disk.serial, given.serial.is_some());
+        keep_if_given(&mut disk.sector_bytes, given.sector_bytes.is_some());
+    }
+    for (position, nic) in current.nics.iter_mut().enumerate() {
+        keep_if_given(&mut nic.slot, given.nics.get(position).is_some_and(|it| it.slot.is_some()));
+    }
+}
+
+fn keep_if_given<T>(field: &mut Option<T>, is_given: bool) {
+    if !is_given {
+        *field = None;
+    }
 }
 
 /// Has an empty entry for each wanted device that is missing, and the unwanted devices at the end.

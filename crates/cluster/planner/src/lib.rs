@@ -45,7 +45,8 @@ pub struct Options {
     pub wording: Wording,
 }
 
-/// The two front ends were released with different words for a new disk, and for the size that a disk needs.
+/// The two front ends were released with different words for a new disk, and for the size that a disk needs. Only the
+/// plan of a file shows a monitor's command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Wording {
     File,

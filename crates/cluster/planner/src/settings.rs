@@ -4,8 +4,8 @@ use bellwether_proto::v1;
 use bellwether_types::text::excerpt;
 use bellwether_types::vm::settings::{Effect, Holder, Values, table};
 
-use crate::Planner;
 use crate::differences::Differences;
+use crate::{Planner, Wording};
 
 impl Planner<'_> {
     pub(crate) fn compare_name_and_pool(&mut self) {
@@ -74,7 +74,8 @@ impl Planner<'_> {
     pub(crate) fn compare_monitor(&mut self) {
         let Some(wanted) = &self.wanted.monitor else { return };
         let is = self.current.vm.monitor.clone().unwrap_or_default();
-        let changes = monitor_changes(&mut self.plan.lines.settings, &is, wanted);
+        let changes =
+            monitor_changes(&mut self.plan.lines.settings, &is, wanted, self.options.wording);
         if changes == v1::ApplicationMonitor::default() {
             return;
         }
@@ -115,8 +116,14 @@ fn monitor_changes(
     lines: &mut Differences,
     is: &v1::ApplicationMonitor,
     wanted: &v1::ApplicationMonitor,
+    wording: Wording,
 ) -> v1::ApplicationMonitor {
-    let command = lines.if_given("monitor", &is.command().to_owned(), &wanted.command);
+    let command = match wording {
+        Wording::File => lines.if_given("monitor", &is.command().to_owned(), &wanted.command),
+        Wording::Definition => {
+            secret_command_change(lines, is.command(), wanted.command.as_deref())
+        }
+    };
     if wanted.command.as_deref() == Some("") {
         return v1::ApplicationMonitor { command, ..Default::default() };
     }
@@ -136,6 +143,21 @@ fn monitor_changes(
             &wanted.delays_dependents,
         ),
     }
+}
+
+/// The command may hold a secret, and clients log the lines of a definition's plan.
+fn secret_command_change(
+    lines: &mut Differences,
+    is: &str,
+    wanted: Option<&str>,
+) -> Option<String> {
+    let wanted = wanted?;
+    if wanted == is {
+        return None;
+    }
+    let line = if wanted.is_empty() { "remove the monitor" } else { "set the monitor's command" };
+    lines.0.push(line.into());
+    Some(wanted.into())
 }
 
 fn sorted(names: &[String]) -> Vec<String> {

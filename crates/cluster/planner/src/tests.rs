@@ -294,3 +294,20 @@ fn the_order_of_preferred_owners_counts() {
     assert!(lines("a b").is_empty());
     assert_eq!(lines("b a"), ["preferred_owners: a, b -> b, a"]);
 }
+
+#[test]
+fn the_plan_of_a_definition_never_shows_a_monitors_command() {
+    let monitor = |command: &str| {
+        Some(v1::ApplicationMonitor { command: Some(command.into()), ..Default::default() })
+    };
+    let mut current = web();
+    current.vm.monitor = monitor("old");
+    let planned = |command: &str, options: Options| {
+        plan(&WantedVm { monitor: monitor(command), ..WantedVm::default() }, &current, options)
+    };
+    assert_eq!(planned("new", DEFINITION).lines.all(), ["set the monitor's command"]);
+    assert_eq!(planned("new", DEFINITION).edit.monitor, monitor("new"));
+    assert_eq!(planned("", DEFINITION).lines.all(), ["remove the monitor"]);
+    assert!(planned("old", DEFINITION).lines.all().is_empty());
+    assert_eq!(planned("new", FILE).lines.all(), ["monitor: old -> new"]);
+}

@@ -45,13 +45,18 @@ async fn run() -> Result<()> {
     let vm = site.cluster.admin().vm("web").await?;
     ensure!(vm.second_cdrom_image == "drivers" && vm.values["key"] == SECRET, "{vm:?}");
     ensure!(vm.spec.is_some_and(|spec| spec.nics[0].link == "down"));
-    for same in [json!({ "name": "web" }), created["current"].clone()] {
+    let full = read_in_full(&admin, "web").await?;
+    ensure!(is_part_of(&definition, &full), "{full}");
+    for same in [json!({ "name": "web" }), created["current"].clone(), full.clone()] {
         let again = apply(&admin, &same, &[]).await?;
-        ensure!(again["changes"] == json!([]) && again["current"] == created["current"], "{again}");
+        ensure!(again["changes"] == json!([]), "{again}");
+        ensure!(read_in_full(&admin, "web").await? == full);
     }
+    let unasked = admin.post("/api/v1/definitions/plan", json!({ "vm": "web" })).await?;
+    ensure!(unasked.status == 200 && !unasked.text.contains(SECRET), "{}", unasked.text);
     let viewer = admin.with_token(&site.cluster.token("v", "viewer").await?);
-    let seen = viewer.post("/api/v1/definitions/plan", json!({ "vm": "web" })).await?;
-    ensure!(seen.status == 200 && !seen.text.contains(SECRET), "{}", seen.text);
+    let seen = read_in_full(&viewer, "web").await?;
+    ensure!(!seen.to_string().contains(SECRET), "{seen}");
 
     // The disk `late` comes after the cloud-init seed, and must keep its slot when it changes.
     for iops in [0, 100] {
@@ -60,9 +65,11 @@ async fn run() -> Result<()> {
             { "name": "data", "serial": "OTHER", "on_error": "stop" },
             { "name": "late", "size_mib": 1, "iops": iops },
         ]);
-        let changed = apply(&admin, &definition, &[]).await?;
-        ensure!(changed["current"]["disks"][2]["slot"] == 5, "{changed}");
+        apply(&admin, &definition, &[]).await?;
+        let changed = read_in_full(&admin, "web").await?;
+        ensure!(changed["disks"][2]["slot"] == 5, "{changed}");
     }
+    refuses_a_swap_of_sector_sizes(&admin).await?;
     let plain = json!({
         "name": "web", "machine": "virt-1", "machine_revision": 1, "boot_order": [], "oem_strings": [],
         "cdrom": "", "cdrom2": "", "preferred_owners": [], "affinity": {}, "values": {},
@@ -72,9 +79,101 @@ async fn run() -> Result<()> {
     let cleared = ["boot_order", "oem_strings", "preferred_owners", "affinity", "values"];
     apply(&admin, &plain, &cleared).await?;
     refuses_bad_values(&admin).await?;
-    let booting = apply(&admin, &json!({ "name": "web", "boot_order": ["disk"] }), &[]).await?;
-    ensure!(booting["current"]["machine"] == "pc-1", "{booting}");
+    apply(&admin, &json!({ "name": "web", "boot_order": ["disk"] }), &[]).await?;
+    ensure!(read_in_full(&admin, "web").await?["machine"] == "pc-1");
+    takes_an_edited_definition_back(&admin).await?;
+    chooses_free_slots(&admin).await?;
+    takes_empty_words_as_defaults(&admin).await?;
+    creates_secrets_without_the_permission_to_edit(&site, &admin).await?;
     site.cluster.finish()
+}
+
+async fn read_in_full(rest: &Rest, vm: &str) -> Result<Value> {
+    let mut reply =
+        rest.post("/api/v1/definitions/plan", json!({ "vm": vm, "full": true })).await?;
+    ensure!(reply.status == 200, "{}", reply.text);
+    Ok(reply.json["current"].take())
+}
+
+/// The disk `data` has large sectors and slot 2, and `late` has small ones and slot 5.
+async fn refuses_a_swap_of_sector_sizes(admin: &Rest) -> Result<()> {
+    let before = read_in_full(admin, "web").await?;
+    let disks = json!([{}, { "name": "data", "slot": 5 }, { "name": "late", "slot": 2 }]);
+    let request =
+        json!({ "vm": "web", "definition": { "description": "swapped", "disks": disks } });
+    let plan = admin.post("/api/v1/definitions/plan", request.clone()).await?;
+    ensure!(plan.json["problem"].to_string().contains("through a free slot"), "{}", plan.text);
+    let applied = admin.post("/api/v1/definitions/apply", request).await?;
+    ensure!(applied.status == 409 && applied.text.contains("free slot"), "{}", applied.text);
+
+    let paths = &plan.json["disk_paths"];
+    let set_disks = json!([
+        { "path": paths["data"], "format": "raw", "slot": 5 },
+        { "path": paths["late"], "format": "raw", "slot": 2 },
+    ]);
+    let body = json!({ "hardware": { "set_disks": set_disks } });
+    let set = admin.send("PATCH", "/api/v1/vms/web", Some(body)).await?;
+    ensure!(set.status == 409 && set.text.contains("free slot"), "{}", set.text);
+    ensure!(read_in_full(admin, "web").await? == before);
+    Ok(())
+}
+
+/// A client of release 0.3 knows neither the machine nor the slots.
+async fn takes_an_edited_definition_back(admin: &Rest) -> Result<()> {
+    let new = json!({ "name": "old", "memory_mib": 64, "disks": [{ "size_mib": 1 }] });
+    let mut edited = apply(admin, &new, &[]).await?["current"].take();
+    let mut copy = edited["disks"][0].clone();
+    copy["name"] = "copy".into();
+    edited["disks"] = json!([edited["disks"][0], copy]);
+    edited["display"] = "vga".into();
+    let reply = admin.post("/api/v1/definitions/apply", json!({ "definition": edited })).await?;
+    ensure!(reply.status == 200, "{}", reply.text);
+    ensure!(read_in_full(admin, "old").await?["machine"] == "pc-1");
+    Ok(())
+}
+
+/// By their positions, the second disk, the cloud-init seed and the second NIC would each get a slot that is taken.
+async fn chooses_free_slots(admin: &Rest) -> Result<()> {
+    let definition = json!({
+        "name": "slots", "memory_mib": 64, "cloud_init": { "hostname": "slots" },
+        "disks": [{ "size_mib": 1, "slot": 1 }, { "name": "b", "size_mib": 1 }],
+        "nics": [{ "network": "lan", "slot": 1 }, { "network": "lan" }],
+    });
+    apply(admin, &definition, &[]).await?;
+    let full = read_in_full(admin, "slots").await?;
+    ensure!(full["disks"][1]["slot"] == 2 && full["nics"][1]["slot"] == 2, "{full}");
+    Ok(())
+}
+
+async fn takes_empty_words_as_defaults(admin: &Rest) -> Result<()> {
+    let definition = json!({
+        "disks": [{ "on_error": "", "discard": "", "cache": "" }], "nics": [{ "spoofing": "" }],
+    });
+    let request = json!({ "vm": "web", "definition": definition });
+    let plan = admin.post("/api/v1/definitions/plan", request).await?;
+    ensure!(plan.json["changes"] == json!([]), "{}", plan.text);
+    Ok(())
+}
+
+async fn creates_secrets_without_the_permission_to_edit(site: &Site, admin: &Rest) -> Result<()> {
+    site.bell("role create maker --permission vm.view,vm.create,vm.monitor,volume.manage").await?;
+    let maker = admin.with_token(&site.cluster.token("m", "maker").await?);
+    let definition = json!({
+        "name": "made", "memory_mib": 64, "disks": [{ "size_mib": 1 }],
+        "oem_strings": [SECRET], "values": { "key": SECRET }, "monitor": { "command": SECRET },
+    });
+    let reply =
+        maker.post("/api/v1/definitions/apply", json!({ "definition": definition })).await?;
+    ensure!(reply.status == 200 && !reply.text.contains("still differs"), "{}", reply.text);
+    ensure!(!reply.text.contains(SECRET), "{}", reply.text);
+    for key in ["oem_strings", "values"] {
+        let request = json!({ "vm": "made", "clear": [key] });
+        let reply = maker.post("/api/v1/definitions/apply", request).await?;
+        ensure!(reply.status == 403 && reply.text.contains("vm.edit"), "{key}: {}", reply.text);
+    }
+    let full = read_in_full(admin, "made").await?;
+    ensure!(is_part_of(&definition, &full), "{full}");
+    Ok(())
 }
 
 fn with_every_field() -> Value {

@@ -43,7 +43,8 @@ class Run:
             )
             if not self.is_check:
                 plan = self.api.send("POST", "/definitions/apply", request)
-        # These may hold secrets, and Ansible prints and logs a result.
+        # The cluster returns these if the task gives them. In a check they hold the old secrets, which Ansible
+        # does not know to mask.
         if plan["current"]:
             for key in ["oem_strings", "values", "monitor"]:
                 plan["current"].pop(key, None)

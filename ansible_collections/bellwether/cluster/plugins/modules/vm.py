@@ -290,7 +290,9 @@ addresses:
   type: list
   returned: success
 vm:
-  description: Its settings, without C(oem_strings), C(values) and C(monitor), which may hold secrets.
+  description:
+    - Its settings, without C(oem_strings), C(values) and C(monitor), which may hold secrets.
+    - C(machine), C(machine_revision), and a device's C(slot), C(serial) and C(sector_bytes) are null unless the task gives them.
   type: dict
   returned: success
 changes:
