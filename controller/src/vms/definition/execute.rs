@@ -11,13 +11,14 @@ use bellwether_core::storage::catalog::{VolumeKind, VolumeState};
 use bellwether_core::tasks::work::{Operation, Target};
 use bellwether_planner::Power;
 use bellwether_proto::v1;
+use bellwether_types::TaskId;
 use bellwether_types::vm::settings::Holder;
 use bellwether_types::vm::{Os, SECOND_CD_SERIAL};
-use bellwether_types::{DISKS_MAX, NICS_MAX, TaskId};
 use futures::TryStreamExt;
 use tokio::time::timeout;
 
 use super::plan::Plan;
+use super::slots;
 use crate::base::commit::{commit, until, until_true};
 use crate::base::controller::Controller;
 use crate::base::error::Error;
@@ -153,8 +154,7 @@ async fn create(
     hardware.take_settings(&mut settings);
     let mut disks = plan.hardware.add_disks;
     let mut nics = plan.hardware.add_nics;
-    choose_slots(disks.iter_mut().map(|disk| &mut disk.slot).collect(), DISKS_MAX);
-    choose_slots(nics.iter_mut().map(|nic| &mut nic.slot).collect(), NICS_MAX);
+    slots::choose_for_new_vm(&mut disks, &mut nics);
     for (cd, serial) in [(plan.hardware.cdrom, ""), (plan.hardware.second_cdrom, SECOND_CD_SERIAL)]
     {
         let Some(cd) = cd else { continue };
@@ -197,25 +197,6 @@ async fn create(
     };
     let creating = requester.needing(Permission::VmCreate);
     result_of(provision_vm(controller, &creating, request).await?).await
-}
-
-/// Gives each device without a slot a free one, after the earlier devices if possible, because a guest numbers devices in
-/// slot order. A slot that follows from the position stays unset.
-fn choose_slots(slots: Vec<&mut Option<u32>>, slots_max: usize) {
-    let mut taken = Vec::from_iter(slots.iter().filter_map(|slot| **slot));
-    let mut after_earlier = 0;
-    for (position, slot) in (0_u32..).zip(slots) {
-        if slot.is_none() {
-            let mut candidates = (after_earlier..slots_max as u32).chain(0..slots_max as u32);
-            // Validation refuses a VM with too many devices.
-            let Some(free) = candidates.find(|it| !taken.contains(it)) else { return };
-            taken.push(free);
-            if free != position {
-                *slot = Some(free);
-            }
-        }
-        after_earlier = after_earlier.max(slot.unwrap_or(position).saturating_add(1));
-    }
 }
 
 /// The CD gets the slot of its position, unless a disk has asked for that one.
@@ -288,6 +269,10 @@ async fn change(
         }
     }
     if sets_vm {
+        // `SetVm` reports pending changes that cannot be applied.
+        if let Ok(next) = find_vm(controller, &requester.scope, &id)?.spec_with(&[]) {
+            slots::choose_for_additions(&next, &mut hardware);
+        }
         let (name, changes, hardware) =
             (plan.name.unwrap_or_default(), Some(plan.rules), Some(hardware));
         let request = v1::SetVmRequest { vm: id.clone(), name, changes, hardware };

@@ -5,6 +5,7 @@
 mod execute;
 mod plan;
 mod references;
+mod slots;
 mod translate;
 
 use std::collections::BTreeMap;
