@@ -134,6 +134,12 @@ pub fn check_sector_size(spec: &Spec, disk: &v1::Disk) -> Result<(), Error> {
     )))
 }
 
+/// Committing a pending change of a disk again would move it behind the other pending changes. Their order decides the
+/// sector sizes, and [`check_sector_sizes_last`] takes a repeated change as none.
+pub fn drop_repeated_disk_changes(vm: &Vm, wanted: &mut Vec<HardwareChange>) {
+    wanted.retain(|it| !(matches!(it, HardwareChange::SetDisk(_)) && vm.changes.contains(it)));
+}
+
 /// Refuses changes that give a disk another sector size than it was attached with. `next` is the result of `wanted`.
 ///
 /// The size is stored by slot, and the changes are applied one by one, so a disk that passes through another's slot
@@ -218,6 +224,15 @@ mod tests {
         // The last move replaces the first, so the pending changes become a swap.
         vm.changes = vec![moving("/large", 2), moving("/small", 1)];
         assert!(!is_allowed(&vm, &[moving("/large", 0)]));
+    }
+
+    #[test]
+    fn a_repeated_move_does_not_reorder_the_pending_ones() {
+        let mut vm = vm_with_both_sizes();
+        vm.changes = vec![moving("/large", 2), moving("/small", 1)];
+        let mut wanted = vec![moving("/large", 2), moving("/small", 3)];
+        drop_repeated_disk_changes(&vm, &mut wanted);
+        assert_eq!(wanted, [moving("/small", 3)]);
     }
 
     #[test]

@@ -72,6 +72,7 @@ async fn change_vm(
         Some(name) => Some(Running::reserve_name(controller, name).await?),
         None => None,
     };
+    super::hardware::drop_repeated_disk_changes(&vm, &mut hardware);
     let mut _requested = None;
     if !hardware.is_empty() {
         let spec = vm.spec_with(&hardware).map_err(refusal)?;

@@ -3,6 +3,7 @@
 use bellwether_core::Vm;
 use bellwether_core::access::auth::Permission;
 use bellwether_core::storage::catalog::check_name;
+use bellwether_core::vm::hardware::changed;
 use bellwether_planner::{CurrentVm, DiskPlan, NicPlan, Options, Power, Size, WantedVm, Wording};
 use bellwether_proto::v1;
 use bellwether_types::vm::settings::{NAMED_VERSION, Values};
@@ -198,6 +199,12 @@ impl Plan {
         if self.problem.is_some() || self.hardware.set_disks.is_empty() {
             return;
         }
+        let mut vm = vm.clone();
+        if self.goal == Some(Power::Stopped) {
+            // The stop comes first, and applies the pending changes.
+            vm = changed(&vm, &vm.changes);
+            vm.changes.clear();
+        }
         let of_attached_disks = v1::HardwareChanges {
             remove_disks: self.hardware.remove_disks.clone(),
             set_disks: self.hardware.set_disks.clone(),
@@ -206,7 +213,7 @@ impl Plan {
         // The apply reports any other refusal, with its own code.
         let Ok(changes) = hardware::changes(of_attached_disks) else { return };
         let Ok(next) = vm.spec_with(&changes) else { return };
-        if let Err(error) = hardware::check_sector_sizes_last(vm, &changes, &next) {
+        if let Err(error) = hardware::check_sector_sizes_last(&vm, &changes, &next) {
             self.problem = Some(error.message().to_owned());
         }
     }
