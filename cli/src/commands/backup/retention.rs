@@ -5,13 +5,14 @@ use bellwether_proto::v1;
 
 /// A warning if `new` would prune backups or copies that `old` keeps.
 pub fn warning(old: &v1::BackupPolicy, new: &v1::BackupPolicy) -> Option<String> {
+    // A request that names no repository keeps the present one.
+    let repository = if new.repository.is_empty() { &old.repository } else { &new.repository };
     let mut losses = Vec::new();
-    if let Some(change) = reduction(old.keep, new.keep) {
+    if let Some(change) = reduction_in(repository, old, new.keep) {
         losses.push(format!("backups ({change})"));
     }
     if !new.copy_to.is_empty()
-        && new.copy_to == old.copy_to
-        && let Some(change) = reduction(old.copy_keep, new.copy_keep)
+        && let Some(change) = reduction_in(&new.copy_to, old, new.copy_keep)
     {
         losses.push(format!("copies ({change})"));
     }
@@ -23,6 +24,21 @@ pub fn warning(old: &v1::BackupPolicy, new: &v1::BackupPolicy) -> Option<String>
         new.name,
         losses.join(" and fewer ")
     ))
+}
+
+/// Compares `keep` with what `old` keeps in that repository, whether as backups or as copies.
+fn reduction_in(
+    repository: &str,
+    old: &v1::BackupPolicy,
+    keep: Option<v1::Retention>,
+) -> Option<String> {
+    if repository == old.repository {
+        reduction(old.keep, keep)
+    } else if repository == old.copy_to {
+        reduction(old.copy_keep, keep)
+    } else {
+        None
+    }
 }
 
 /// Describes the counts that fall. A retention without any rule keeps everything.
@@ -69,8 +85,10 @@ mod tests {
     }
 
     #[test]
-    fn copies_are_pruned_only_in_the_repository_that_the_policy_still_uses() {
+    fn each_repository_is_compared_with_what_it_has_kept() {
         let policy = |copy_to: &str, copy_keep| v1::BackupPolicy {
+            repository: "nas".into(),
+            keep: keep(7, 0),
             copy_to: copy_to.into(),
             copy_keep,
             ..Default::default()
@@ -79,5 +97,8 @@ mod tests {
         let text = warning(&old, &policy("offsite", keep(30, 0))).unwrap();
         assert!(text.contains("fewer copies (monthly 0 instead of 12)"), "{text}");
         assert_eq!(warning(&old, &policy("tape", keep(30, 0))), None);
+        let moved = v1::BackupPolicy { repository: "offsite".into(), ..policy("", None) };
+        let text = warning(&old, &moved).unwrap();
+        assert!(text.contains("fewer backups (daily 7 instead of 30, monthly 0"), "{text}");
     }
 }
