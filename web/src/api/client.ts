@@ -19,10 +19,11 @@ const RETRY_INTERVAL_MS = 250;
  */
 export async function send(request: Request): Promise<Response> {
   if (request.method === 'GET') return sendOnce(request);
+  const body = await request.arrayBuffer();
   const deadline = performance.now() + ELECTION_MS;
   for (;;) {
     try {
-      return await sendOnce(request.clone());
+      return await sendOnce(request, { body });
     } catch (error) {
       const wasNotBegun = error instanceof ApiError && error.code === 'no_quorum';
       if (!wasNotBegun || performance.now() > deadline) throw error;
@@ -31,8 +32,8 @@ export async function send(request: Request): Promise<Response> {
   }
 }
 
-async function sendOnce(request: Request): Promise<Response> {
-  const response = await fetch(request).catch((error: unknown) => {
+async function sendOnce(request: Request, init?: RequestInit): Promise<Response> {
+  const response = await fetch(request, init).catch((error: unknown) => {
     throw request.signal.aborted ? error : unreachable(request.method);
   });
   if (response.ok) return response;

@@ -12,8 +12,9 @@ const IMAGE = { kind: 'image', name: 'a', storage: '' } as const;
 const replies: Reply[] = [];
 const requests: { line: string; body: string }[] = [];
 
-async function answer(request: Request): Promise<Response> {
-  requests.push({ line: `${request.method} ${request.url.split('/api/v1')[1]}`, body: await request.text() });
+async function answer(request: Request, init?: RequestInit): Promise<Response> {
+  const body = await (init ? new Response(init.body) : request).text();
+  requests.push({ line: `${request.method} ${request.url.split('/api/v1')[1]}`, body });
   const reply = replies.shift() ?? refusal('internal', 'no reply is left');
   if (reply === 'lost') throw new TypeError('the connection is lost');
   return reply;

@@ -1,1 +1,0 @@
-export{n as controllerRemoval}from"./members-CC8jIAOG.js";

@@ -1,0 +1,1 @@
+export{n as controllerRemoval}from"./members-U1see4_n.js";
