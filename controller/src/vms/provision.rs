@@ -223,6 +223,25 @@ async fn provision(
     new.settle(written).await.map(|()| done)
 }
 
+/// Checks the VM that [`provision_vm`] would create. It changes nothing, and asks no node.
+pub fn precheck_provision(
+    controller: &Controller,
+    scope: &Scope,
+    request: v1::ProvisionRequest,
+) -> Result<(), Error> {
+    let v1::ProvisionRequest { vm, new_disks, mut cloud_init, edit, .. } = request;
+    let mut request = vm.unwrap_or_default();
+    let places = make_room(&mut request, new_disks.len())?;
+    let mut vm = draft_vm(controller, scope, new_id(), request, &places)?;
+    let edit = checked_edit(scope, &vm, edit.unwrap_or_default())?;
+    vm.profile = vm.profile.edited(edit).map_err(refusal)?;
+    if let Some(first_boot) = &mut cloud_init {
+        cloud_init::review(first_boot)?;
+    }
+    plan_extras(controller, &mut vm, cloud_init)?;
+    controller.state().check_new_vm(&vm).map_err(refusal)
+}
+
 /// Builds the VM that a request describes, and checks that the caller may create it. `new_places` holds the
 /// positions of the disks that are still to be created.
 pub fn draft_vm(

@@ -24,6 +24,7 @@ use crate::tasks::Running;
 use crate::vms::drives::{cd_path, write_nvram};
 use crate::vms::lifecycle::{inspect, settings_reply};
 use crate::vms::placement::affinity_of;
+use crate::vms::provision::placeholder;
 use crate::vms::sharing::check_unshared;
 
 /// The warning for a running VM that has gained vCPUs which its guest is unlikely to use.
@@ -79,16 +80,12 @@ async fn change_vm(
         super::hardware::check_sector_sizes_last(&vm, &hardware, &spec)?;
         inspect(controller, &spec, Some(&vm.spec)).await?;
         _requested = Some(check_unshared(controller, vm.id, &spec).await?);
-        // Add an NVRAM disk only if the VM had none. If a request removes the existing NVRAM disk, it is refused,
-        // rather than the VM getting an empty replacement.
-        let had_nvram = changed(&vm, &vm.changes).spec.disk_on(DiskBus::Nvram).is_some();
-        if lacks_nvram(&spec) && !had_nvram {
+        if gets_nvram(&vm, &spec) {
             let path = write_nvram(controller, new, &vm).await?;
             hardware.push(HardwareChange::AddDisk(disk_on(DiskBus::Nvram, path)));
         }
     }
-    let target = target.map(|mib| Some(mib).filter(|mib| *mib > 0));
-    hardware.extend(target.map(HardwareChange::MemoryTarget));
+    hardware.extend(target.map(memory_target));
     let id = vm.id;
     let runs = vm.place.runner().is_some();
     let plugs = runs && hardware.iter().any(|change| change.is_pluggable(&vm));
@@ -124,6 +121,38 @@ async fn change_vm(
         reply.notes.extend(unused_vcpus_warning(&vm.spec, &now.spec));
     }
     Ok(reply)
+}
+
+/// Checks the specification and the rules that [`set_vm`] would give `vm`. It changes nothing, and asks no node.
+pub fn precheck_set_vm(
+    controller: &Controller,
+    scope: &Scope,
+    vm: &Vm,
+    mut changes: v1::VmChanges,
+    wanted: v1::HardwareChanges,
+) -> Result<(), Error> {
+    affinity_of(controller, &mut changes)?;
+    let target = changes.memory_target_mib;
+    let patch = patch_vm(controller, scope, changes)?;
+    let nvram_path = placeholder(wanted.add_disks.len());
+    let mut hardware = hardware_changes(controller, scope, vm, wanted)?;
+    super::hardware::drop_repeated_disk_changes(vm, &mut hardware);
+    if !hardware.is_empty() && gets_nvram(vm, &vm.spec_with(&hardware).map_err(refusal)?) {
+        hardware.push(HardwareChange::AddDisk(disk_on(DiskBus::Nvram, nvram_path)));
+    }
+    hardware.extend(target.map(memory_target));
+    controller.state().precheck_change(vm, patch, hardware).map_err(refusal)
+}
+
+/// A VM gets an NVRAM disk only if it had none. If a request removes the existing NVRAM disk, it is refused, rather
+/// than the VM getting an empty replacement.
+fn gets_nvram(vm: &Vm, next: &Spec) -> bool {
+    lacks_nvram(next) && changed(vm, &vm.changes).spec.disk_on(DiskBus::Nvram).is_none()
+}
+
+/// The API has 0 for no balloon target.
+fn memory_target(mib: u64) -> HardwareChange {
+    HardwareChange::MemoryTarget(if mib > 0 { Some(mib) } else { None })
 }
 
 fn hardware_changes(

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use bellwether_types::vm::DiskSpec;
+use bellwether_types::vm::{DiskSpec, Spec};
 use bellwether_types::{ClusterPatch, NodeId, RestartLimit, TaskId, VmId, VmPatch, VmRules};
 
 use super::planner;
@@ -40,9 +40,7 @@ impl State {
             return Err(Rejection::not_found(format!("there is no VM {id}")));
         };
         self.check_replicated_hardware(id, &hardware)?;
-        let (immediate, hardware): (Vec<_>, Vec<_>) =
-            hardware.into_iter().partition(HardwareChange::is_immediate);
-        let mut next = hardware::changed(&ruled(vm, patch), &immediate);
+        let (mut next, hardware) = changed_at_once(vm, patch, hardware);
         self.check_nodes_known(&vm.spec.name, &next.spec.possible_owners)?;
         self.check_rules(id, &vm.spec.name, &next.rules)?;
         self.check_affinity(&next)?;
@@ -92,6 +90,33 @@ impl State {
         Ok(Outcome::Done)
     }
 
+    /// Runs those checks of a change that concern the resulting specification and rules. New disks need not exist yet.
+    pub fn precheck_change(
+        &self,
+        vm: &Vm,
+        patch: VmPatch,
+        hardware: Vec<HardwareChange>,
+    ) -> Result<(), Rejection> {
+        let (mut next, hardware) = changed_at_once(vm, patch, hardware);
+        self.check_rules(vm.id, &vm.spec.name, &next.rules)?;
+        if next.spec != vm.spec {
+            next.spec.validate().map_err(|error| Rejection::invalid(error.to_string()))?;
+        }
+        let grows = next.grow(&hardware)?;
+        let changes = hardware::merged(&next, &next.changes, hardware)?;
+        if grows || changes != next.changes {
+            self.check_runnable(&hardware::changed(&next, &changes).spec)?;
+        }
+        Ok(())
+    }
+
+    /// Checks that a specification is valid, and that some node has the size and the CPU for it.
+    fn check_runnable(&self, spec: &Spec) -> Result<(), Rejection> {
+        spec.validate().map_err(|error| Rejection::invalid(error.to_string()))?;
+        self.check_fits_somewhere(spec)?;
+        self.check_model(spec)
+    }
+
     /// Merges new hardware changes with the pending ones, and validates the result like a new VM. `None` if nothing is
     /// new.
     fn checked_hardware(
@@ -112,9 +137,7 @@ impl State {
         if vm.profile.restoring.as_ref().is_some_and(|it| !it.fits(&spec.disks)) {
             vm.check_not_restoring("remove or change a disk of")?;
         }
-        spec.validate().map_err(|error| Rejection::invalid(error.to_string()))?;
-        self.check_fits_somewhere(&spec)?;
-        self.check_model(&spec)?;
+        self.check_runnable(&spec)?;
         self.check_needs(&spec, Some(&hardware::changed(vm, waiting).spec))?;
         // A VMM of an earlier release would take a hotplugged file for a plain one.
         if next.has_encrypted_disk() && !vm.has_encrypted_disk() {
@@ -298,6 +321,17 @@ impl State {
             self.event(at, Level::Error, EventSubject::task(vm, task), reason);
         }
     }
+}
+
+/// A copy of the VM with the patch and the changes that apply at once. Also returns the other changes.
+fn changed_at_once(
+    vm: &Vm,
+    patch: VmPatch,
+    changes: Vec<HardwareChange>,
+) -> (Vm, Vec<HardwareChange>) {
+    let (immediate, others): (Vec<_>, Vec<_>) =
+        changes.into_iter().partition(HardwareChange::is_immediate);
+    (hardware::changed(&ruled(vm, patch), &immediate), others)
 }
 
 /// A copy of the VM with the patch applied to its rules.

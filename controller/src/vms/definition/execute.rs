@@ -52,6 +52,12 @@ pub async fn run(
     if changes.is_empty() {
         return Ok(plan.into_message());
     }
+    // A creation is a single step, which makes these checks itself.
+    if !plan.is_new()
+        && let Some(refusal) = plan.foreseen_refusal(controller, requester, &request)
+    {
+        return Err(refusal);
+    }
     request.vm.clone_from(&plan.vm.id);
     if plan.is_new() {
         let created =
@@ -138,6 +144,18 @@ async fn create(
     plan: Plan,
     wanted: v1::VmDefinition,
 ) -> Result<v1::WorkProgress, Error> {
+    let request = provision_request(controller, requester, &plan, wanted)?;
+    let creating = requester.needing(Permission::VmCreate);
+    result_of(provision_vm(controller, &creating, request).await?).await
+}
+
+/// The request that creates the VM of a plan.
+pub fn provision_request(
+    controller: &Controller,
+    requester: &Requester,
+    plan: &Plan,
+    wanted: v1::VmDefinition,
+) -> Result<v1::ProvisionRequest, Error> {
     let preset = Os::from_word(wanted.os())
         .map(|os| v1::Hardware { secure_boot: os.has_secure_boot(), ..(&os.hardware()).into() });
     let preset = preset.unwrap_or_default();
@@ -150,12 +168,13 @@ async fn create(
         secure_boot: preset.secure_boot && firmware == "uefi",
         ..preset
     };
-    let mut settings = plan.settings;
+    let mut settings = plan.settings.clone();
     hardware.take_settings(&mut settings);
-    let mut disks = plan.hardware.add_disks;
-    let mut nics = plan.hardware.add_nics;
+    let mut disks = plan.hardware.add_disks.clone();
+    let mut nics = plan.hardware.add_nics.clone();
     slots::choose_for_new_vm(&mut disks, &mut nics);
-    for (cd, serial) in [(plan.hardware.cdrom, ""), (plan.hardware.second_cdrom, SECOND_CD_SERIAL)]
+    for (cd, serial) in
+        [(&plan.hardware.cdrom, ""), (&plan.hardware.second_cdrom, SECOND_CD_SERIAL)]
     {
         let Some(cd) = cd else { continue };
         let path = find_volume(controller, &requester.scope, VolumeKind::Image, &cd.image)?.path;
@@ -178,25 +197,23 @@ async fn create(
     };
     spec.take_settings(&mut settings.with_defaults());
     let (pool, os) = (wanted.pool().into(), wanted.os().into());
-    let request = v1::ProvisionRequest {
+    Ok(v1::ProvisionRequest {
         vm: Some(v1::CreateVmRequest {
             spec: Some(spec),
-            rules: Some(plan.rules),
-            arbiter: plan.hardware.arbiter,
+            rules: Some(plan.rules.clone()),
+            arbiter: plan.hardware.arbiter.clone(),
             pool,
             os,
             ..Default::default()
         }),
-        new_disks: plan.new_disks,
-        edit: Some(plan.edit),
+        new_disks: plan.new_disks.clone(),
+        edit: Some(plan.edit.clone()),
         // An existing plain disk is encrypted afterwards.
         encrypt: wanted.encrypt() && !plan.moves.iter().any(|it| it.encrypt),
         cloud_init: wanted.cloud_init,
         keep_running: true,
         ..Default::default()
-    };
-    let creating = requester.needing(Permission::VmCreate);
-    result_of(provision_vm(controller, &creating, request).await?).await
+    })
 }
 
 /// The CD gets the slot of its position, unless a disk has asked for that one.

@@ -4,6 +4,7 @@
 
 mod execute;
 mod plan;
+mod precheck;
 mod references;
 mod slots;
 mod translate;
@@ -18,8 +19,9 @@ use tokio::sync::Mutex;
 
 use self::plan::Plan;
 use crate::base::controller::Controller;
-use crate::base::error::Error;
+use crate::base::error::{Error, ErrorKind};
 use crate::base::leadership::while_leading;
+use crate::scope::censor::censored;
 use crate::scope::handler::serve_scoped;
 use crate::scope::lookup::find_vm;
 use crate::scope::{Requester, Scope};
@@ -57,7 +59,21 @@ async fn plan_vm(
         Ok(()) => String::new(),
         Err(error) => error.message().to_owned(),
     };
-    Ok(v1::VmPlan { obstacle, ..plan.into_message() })
+    // A refusal can tell about nodes and other VMs, so a pool's user gets only one that an apply would give them too.
+    let mut refusal = None;
+    if !requester.scope.is_delegated() || plan.check(controller, requester, &request).is_ok() {
+        refusal = plan.foreseen_refusal(controller, requester, &request);
+    }
+    let may_be_partial = plan.may_be_partial(&request);
+    let mut reply = v1::VmPlan { obstacle, ..plan.into_message() };
+    if let Some(error) = refusal {
+        let is_certain = error.kind() == ErrorKind::Invalid && !may_be_partial;
+        let field = if is_certain { &mut reply.problem } else { &mut reply.obstacle };
+        if field.is_empty() {
+            field.push_str(censored(controller, &requester.scope, error).message());
+        }
+    }
+    Ok(reply)
 }
 
 async fn define_vm(

@@ -83,3 +83,41 @@ async fn each_change_in_a_definition_needs_its_own_permission() -> Result<()> {
     }
     site.cluster.finish()
 }
+
+#[tokio::test]
+async fn an_invalid_setting_is_refused_before_the_first_step() -> Result<()> {
+    let site = Site::without_repository(Options::patient(1)).await?;
+    site.bell("vm create web --memory 64M --no-nic --disk size=1M").await?;
+    let admin = Rest::new(&site.cluster, 1)?.with_token(&site.cluster.token("a", "admin").await?);
+    for name in ["web", "new"] {
+        for (settings, cause) in [
+            (json!({ "memory_target_mib": "1G" }), "out of range"),
+            (json!({ "initrd": "rel" }), "absolute path"),
+        ] {
+            let definition = json!({
+                "name": name, "description": "half", "memory_mib": 64, "settings": settings,
+                "kernel": "/vmlinuz",
+                "disks": [{ "size_mib": 1 }, { "name": "data", "size_mib": 1 }],
+            });
+            let request = json!({ "definition": definition });
+            let plan = admin.post("/api/v1/definitions/plan", request.clone()).await?;
+            let problem = plan.json["problem"].as_str().unwrap_or_default();
+            ensure!(problem.contains(cause), "{definition}: {}", plan.text);
+            let reply = admin.post("/api/v1/definitions/apply", request).await?;
+            ensure!(reply.status == 400 && reply.text.contains(cause), "{}", reply.text);
+        }
+    }
+    ensure!(site.cluster.admin().vm("web").await?.description.is_empty());
+
+    // Terraform sends the first two, and fails on a problem.
+    let disks = json!([{ "size_mib": 1 }, { "name": "data", "size_mib": 1 }]);
+    for request in [
+        json!({ "definition": { "name": "new" } }),
+        json!({ "vm": "web", "definition": {}, "clear": ["disks"] }),
+        json!({ "definition": { "name": "web", "disks": disks, "start_after": ["later"] } }),
+    ] {
+        let plan = admin.post("/api/v1/definitions/plan", request.clone()).await?;
+        ensure!(plan.json["problem"] == "", "{request}: {}", plan.text);
+    }
+    site.cluster.finish()
+}
