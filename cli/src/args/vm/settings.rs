@@ -120,6 +120,10 @@ These are the settings of a VM that have a single value. The key is that of a [s
 [definition](apply.md#definitions-of-vms) and of Terraform. The option is that of `bell vm create` and `bell vm set`.
 Clones, restores, replicas and test copies keep a setting, unless its row names them.
 
+Defaults and examples are written as for an option. A specification, and a `[[vms]]` entry of `bell apply`, differ in two
+ways: the keys that are marked with `hardware.` belong in the table `hardware`, and a switch is `true` or `false` instead
+of `on` or `off`, as in `hardware = { tpm = true }`. Definitions and Terraform have no such table.
+
 | key | option | meaning | default | example | takes effect | not kept by | a role on a pool | cluster version |
 |---|---|---|---|---|---|---|---|---|
 ";
@@ -157,8 +161,9 @@ Clones, restores, replicas and test copies keep a setting, unless its row names 
             InPool::OnlyStricter => "cannot raise or remove it".into(),
             _ => "cannot change it".into(),
         };
+        let section = if setting.group == Group::Pc { "(`hardware.`) " } else { "" };
         let cells = [
-            code(setting.name),
+            format!("{section}{}", code(setting.name)),
             setting.flag.map(|flag| format!("`--{flag}`")).unwrap_or_default(),
             setting.summary().into(),
             code(setting.default),
@@ -169,6 +174,12 @@ Clones, restores, replicas and test copies keep a setting, unless its row names 
             setting.version.to_string(),
         ];
         format!("| {} |\n", cells.join(" | "))
+    }
+
+    #[test]
+    fn the_reference_marks_the_keys_of_the_table_hardware() {
+        assert!(row(&table::TPM).starts_with("| (`hardware.`) `tpm` |"));
+        assert!(row(&table::VCPUS).starts_with("| `vcpus` |"));
     }
 
     #[test]
