@@ -38,6 +38,7 @@ use crate::vms::lifecycle::inspect;
 use crate::vms::placement::affinity_of;
 use crate::vms::profile::checked_edit;
 use crate::vms::rules::changed_rules;
+use crate::vms::settings::shared_uuid_note;
 use crate::vms::sharing::check_unshared;
 use crate::vms::start::create_and_start;
 
@@ -175,7 +176,8 @@ async fn provision(
         growth = growth.plus(Amounts::disk(disk.bytes.max(image_bytes)));
     }
     scope.check_cloud_init(cloud_init.as_ref())?;
-    let notes = cloud_init.as_mut().map(cloud_init::review).transpose()?.unwrap_or_default();
+    let mut notes = cloud_init.as_mut().map(cloud_init::review).transpose()?.unwrap_or_default();
+    notes.extend(shared_uuid_note(controller, scope, vm.id, &vm.spec.ext.settings));
     let extras = plan_extras(controller, &mut vm, cloud_init)?;
     controller.state().check_new_vm(&vm).map_err(refusal)?;
     if !task.is_resumed {

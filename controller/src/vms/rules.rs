@@ -7,8 +7,8 @@ use bellwether_core::placement::affinity::Groups;
 use bellwether_core::placement::planner;
 use bellwether_core::placement::returns::PlacementChange;
 use bellwether_core::tasks::task::TaskRequest;
-use bellwether_core::vm::hardware::changed;
 use bellwether_core::vm::hardware::drives::{cd_in, disk_on, has_drive_for, lacks_nvram};
+use bellwether_core::vm::hardware::{changed, named_settings};
 use bellwether_core::{HardwareChange, Outcome, TaskKind, Vm, ruled};
 use bellwether_proto::{restart_policy, rules, v1};
 use bellwether_types::vm::{DiskBus, Revision, Spec};
@@ -25,6 +25,7 @@ use crate::vms::drives::{cd_path, write_nvram};
 use crate::vms::lifecycle::{inspect, settings_reply};
 use crate::vms::placement::affinity_of;
 use crate::vms::provision::placeholder;
+use crate::vms::settings::shared_uuid_note;
 use crate::vms::sharing::check_unshared;
 
 /// The warning for a running VM that has gained vCPUs which its guest is unlikely to use.
@@ -87,6 +88,7 @@ async fn change_vm(
     }
     hardware.extend(target.map(memory_target));
     let id = vm.id;
+    let uuid_note = shared_uuid_note(controller, scope, id, &named_settings(&hardware));
     let runs = vm.place.runner().is_some();
     let plugs = runs && hardware.iter().any(|change| change.is_pluggable(&vm));
     let plug = if plugs {
@@ -117,6 +119,7 @@ async fn change_vm(
         super::guests::sync_now(controller, id).await;
     }
     let mut reply = settings_reply(controller, scope, &vm, task)?;
+    reply.notes.extend(uuid_note);
     if runs && let Some(now) = controller.state().vms.get(&id) {
         reply.notes.extend(unused_vcpus_warning(&vm.spec, &now.spec));
     }

@@ -1,13 +1,14 @@
 //! A VM's settings in the shape in which clients write them.
 
 use bellwether_proto::v1;
-use bellwether_types::NodeId;
-use bellwether_types::vm::settings::Setting;
+use bellwether_types::vm::settings::table::SMBIOS_UUID;
+use bellwether_types::vm::settings::{Setting, Values};
+use bellwether_types::{NodeId, VmId};
 
 use crate::base::controller::Controller;
 use crate::base::error::Error;
-use crate::scope::Requester;
 use crate::scope::lookup::find_vm;
+use crate::scope::{Requester, Scope};
 use crate::vms::profile::describe_vm;
 
 pub async fn get_vm_settings(
@@ -75,4 +76,25 @@ pub async fn get_vm_settings(
     let vm = v1::CreateVmRequest { spec, start: false, rules, arbiter, pool, os: String::new() };
     let named = Setting::named().map(v1::NamedSetting::from).collect();
     Ok(v1::VmSettings { vm: Some(vm), edit: Some(edit), named })
+}
+
+/// A note if the VM `id` is given the SMBIOS UUID of another VM that the caller may see.
+pub fn shared_uuid_note(
+    controller: &Controller,
+    scope: &Scope,
+    id: VmId,
+    given: &Values,
+) -> Option<String> {
+    let uuid = given.get(&SMBIOS_UUID)?.to_string();
+    let state = controller.state();
+    for other in state.vms.values() {
+        let theirs = match other.spec.ext.settings.get(&SMBIOS_UUID) {
+            Some(value) => value.to_string(),
+            None => other.id.to_string(),
+        };
+        if theirs == uuid && other.id != id && scope.sees(&other.profile.pool) {
+            return Some(format!("VM {} has the same SMBIOS UUID", other.spec.name));
+        }
+    }
+    None
 }

@@ -193,3 +193,19 @@ async fn the_smbios_uuid_needs_cluster_version_4() -> Result<()> {
     ensure!(reply.text.contains(r#""changes":[]"#), "{}", reply.text);
     site.cluster.finish()
 }
+
+#[tokio::test]
+async fn a_shared_smbios_uuid_gets_a_note() -> Result<()> {
+    let site = Site::without_repository(Options::patient(1)).await?;
+    create(&site, &format!("--smbios-uuid {FIRST}")).await?;
+    let line = format!("vm create twin --memory 32M --no-nic --disk size=1M --smbios-uuid {FIRST}");
+    let answer = site.spawn(&line).answer().await?;
+    let printed = answer.out + &answer.err;
+    ensure!(printed.contains("VM web has the same SMBIOS UUID"), "{printed}");
+    let twin_id = site.cluster.admin().vm("twin").await?.id;
+    site.bell("vm set twin --smbios-uuid default").await?;
+    let answer = site.spawn(&format!("vm set web --smbios-uuid {twin_id}")).answer().await?;
+    let printed = answer.out + &answer.err;
+    ensure!(printed.contains("VM twin has the same SMBIOS UUID"), "{printed}");
+    site.cluster.finish()
+}
