@@ -172,8 +172,10 @@ pub fn draft_from(args: &CreateArgs, file: SpecFile, directory: &Path) -> Result
 /// The plain settings that the options and the file give.
 fn given_settings(args: &CreateArgs, file: &SpecFile) -> Result<Values, Failure> {
     let mut texts = file.rest.settings.clone();
+    settings::check_agreement(&file.settings, &file.rest.settings)?;
     texts.extend(file.settings.clone());
     if let Some(hardware) = &file.rest.hardware {
+        settings::check_agreement(&hardware.settings, &file.rest.settings)?;
         texts.extend(hardware.settings.clone());
     }
     let has_option = args.settings.0.get(&table::MEMORY).is_some();

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::marker::PhantomData;
 
-use bellwether_types::vm::settings::{Group, Setting, SettingError, Shape, Values, table};
+use bellwether_types::vm::settings::{Group, Home, Setting, SettingError, Shape, Values, table};
 use serde::Deserialize;
 use serde::de::value::{MapAccessDeserializer, StrDeserializer};
 use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, Visitor};
@@ -29,15 +29,36 @@ pub struct WithSettings<T> {
     pub rest: T,
 }
 
-/// Parses the settings of a file. An empty text counts as absent, because `bell vm show -o json` prints such.
+/// Parses the settings of a file. An empty text counts as absent, because `bell vm show -o json` prints such, but
+/// never for a named setting.
 pub fn parse(texts: &Texts) -> Result<Values, Failure> {
-    let refuse = |error: SettingError| Failure::usage(error.to_string());
     let mut values = Values::default();
-    for (name, text) in texts.iter().filter(|(_, text)| !text.is_empty()) {
+    for (name, text) in texts {
         let setting = Setting::find(name).map_err(refuse)?;
+        if text.is_empty() && setting.home == Home::Fields {
+            continue;
+        }
         values.insert(setting, setting.read(text).map_err(refuse)?);
     }
     Ok(values)
+}
+
+/// Refuses a setting that has one value as a key of the file, and another in its table `settings`.
+pub fn check_agreement(keys: &Texts, in_table: &Texts) -> Result<(), Failure> {
+    for (name, text) in in_table {
+        let Some(other) = keys.get(name) else { continue };
+        let setting = Setting::find(name).map_err(refuse)?;
+        if setting.read(text).map_err(refuse)? != setting.read(other).map_err(refuse)? {
+            return Err(Failure::usage(format!(
+                "the file gives `{name}` and `settings.{name}` different values; remove one"
+            )));
+        }
+    }
+    Ok(())
+}
+
+fn refuse(error: SettingError) -> Failure {
+    Failure::usage(error.to_string())
 }
 
 impl<'de, T: Section + Deserialize<'de>> Deserialize<'de> for WithSettings<T> {
@@ -146,7 +167,9 @@ impl<'de> DeserializeSeed<'de> for TextOf {
                 Scalar::Text(text) => text,
             }),
         };
-        Ok(text.unwrap_or_default())
+        // A null stands for a missing key, and a named setting refuses the empty text.
+        let missing = if self.0.home == Home::Named { self.0.default } else { "" };
+        Ok(text.unwrap_or_else(|| missing.to_owned()))
     }
 }
 

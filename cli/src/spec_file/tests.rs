@@ -203,3 +203,18 @@ fn an_unknown_key_is_refused_with_its_position_and_the_known_keys() {
         assert!(refused.to_string().contains(part), "{refused}");
     }
 }
+
+#[test]
+fn an_empty_or_contradicted_smbios_uuid_is_refused() {
+    let given = |text: &str| {
+        let file: SpecFile = bellwether_input::from_toml(text).unwrap();
+        given_settings(&CreateArgs::default(), &file)
+    };
+    for text in ["smbios_uuid = ''", "settings = { smbios_uuid = '' }"] {
+        assert!(given(text).unwrap_err().message.contains("is not a UUID"), "{text}");
+    }
+    let uuid = table::SMBIOS_UUID.example;
+    let both = |other: &str| format!("smbios_uuid = '{uuid}'\nsettings.smbios_uuid = '{other}'");
+    assert!(given(&both("default")).unwrap_err().message.contains("different values"));
+    assert!(given(&both(&uuid.to_uppercase())).is_ok());
+}
