@@ -24,12 +24,12 @@ impl Planner<'_> {
         }
         let mut changes = Values::default();
         for difference in is.differences(&wanted) {
-            self.plan.lines.settings.of(
-                difference.setting.name,
-                &difference.is,
-                &difference.wanted,
-            );
-            changes.insert(difference.setting, difference.wanted);
+            let setting = difference.setting;
+            let lines = &mut self.plan.lines.settings;
+            lines.shown_as(setting.name, &difference.is, &difference.wanted, |value| {
+                setting.format(value)
+            });
+            changes.insert(setting, difference.wanted);
         }
         self.plan.edit.take_settings(&mut changes);
         self.plan.rules.take_settings(&mut changes);

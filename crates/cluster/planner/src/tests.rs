@@ -119,6 +119,23 @@ fn each_setting_goes_into_the_request_that_changes_it() {
 }
 
 #[test]
+fn a_setting_is_shown_as_a_user_writes_it() {
+    for (setting, line) in [
+        (&table::MAX_VCPUS, "max_vcpus: 8 -> none"),
+        (&table::MEMORY_TARGET, "memory_target_mib: 512 -> all"),
+        (&table::HEARTBEAT_RESTART, "heartbeat_restart: 60s -> off"),
+        (&table::CPU_WEIGHT, "cpu_weight: 200 -> default"),
+        (&table::CPU_LIMIT, "cpu_limit: 150% -> off"),
+        (&table::SMBIOS_UUID, "smbios_uuid: 4c4c4544-0042-3510-8054-b4c04f4d3732 -> default"),
+    ] {
+        let (mut current, mut wanted) = (web(), WantedVm::default());
+        current.settings.insert(setting, setting.parse(setting.example).unwrap());
+        wanted.settings.insert(setting, setting.default_value());
+        assert_eq!(plan(&wanted, &current, FILE).lines.all(), [line]);
+    }
+}
+
+#[test]
 fn a_vm_that_is_deleted_gets_no_other_change() {
     let wanted = WantedVm { power: Some(Power::Absent), ..with_disks(Vec::new()) };
     assert_eq!(plan(&wanted, &web(), DEFINITION).lines.all(), ["state: running -> absent"]);

@@ -28,7 +28,7 @@ impl Value {
     }
 }
 
-/// The value without its unit, as a plan shows it.
+/// The value without its unit. [`Setting::format`] gives it as a user writes it.
 impl fmt::Display for Value {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
