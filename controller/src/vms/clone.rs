@@ -185,8 +185,10 @@ fn draft_clone(
         disk.path = placeholder(index);
     }
     let mut notes = state.drop_conflicting_rules(&mut clone);
-    if !source.changes.is_empty() {
-        notes.push(format!("it lacks the pending changes: {}", in_words(&source.changes)));
+    let mut lacking = source.changes.clone();
+    lacking.retain(|change| change.setting().is_none_or(|it| it.kept_by.contains(&Purpose::Clone)));
+    if !lacking.is_empty() {
+        notes.push(format!("it lacks the pending changes: {}", in_words(&lacking)));
     }
     state.check_new_vm(&clone).map_err(refusal)?;
     Ok((clone, notes.iter().map(|note| format!("VM {name}: {note}")).collect()))

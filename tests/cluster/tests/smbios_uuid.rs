@@ -209,3 +209,15 @@ async fn a_shared_smbios_uuid_gets_a_note() -> Result<()> {
     ensure!(printed.contains("VM twin has the same SMBIOS UUID"), "{printed}");
     site.cluster.finish()
 }
+
+#[tokio::test]
+async fn a_clone_does_not_miss_a_pending_smbios_uuid() -> Result<()> {
+    let site = Site::without_repository(Options::patient(1)).await?;
+    create(&site, "--start").await?;
+    site.bell(&format!("vm set web --smbios-uuid {FIRST} --memory 64M")).await?;
+    let answer = site.spawn("vm clone web twin").answer().await?;
+    let printed = answer.out + &answer.err;
+    ensure!(printed.contains("lacks the pending changes: 64 MiB of memory"), "{printed}");
+    ensure!(!printed.contains("SMBIOS UUID"), "{printed}");
+    site.cluster.finish()
+}

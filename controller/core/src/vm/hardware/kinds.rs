@@ -18,7 +18,7 @@ pub fn named_settings(changes: &[HardwareChange]) -> Values {
 
 impl HardwareChange {
     /// The plain setting that the change sets, if any.
-    pub(crate) fn setting(&self) -> Option<&'static Setting> {
+    pub fn setting(&self) -> Option<&'static Setting> {
         Some(match self {
             Self::Setting(assignment) => assignment.setting,
             Self::MemoryMib(_) => &table::MEMORY,
