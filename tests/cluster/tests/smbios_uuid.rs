@@ -221,3 +221,20 @@ async fn a_clone_does_not_miss_a_pending_smbios_uuid() -> Result<()> {
     ensure!(!printed.contains("SMBIOS UUID"), "{printed}");
     site.cluster.finish()
 }
+
+#[tokio::test]
+async fn the_notes_of_a_plan_have_ignored_settings_and_no_replaced_changes() -> Result<()> {
+    let site = Site::without_repository(Options::patient(1)).await?;
+    create(&site, "--start").await?;
+    site.bell(&format!("vm set web --smbios-uuid {FIRST} --memory 64M")).await?;
+    let rest = Rest::new(&site.cluster, 1)?.with_token(&site.cluster.token("a", "admin").await?);
+    let settings = json!({ "smbios_uuid": SECOND, "clock_offset_minutes": "60" });
+    let request = json!({ "definition": { "name": "web", "settings": settings } });
+    let plan = rest.post("/api/v1/definitions/plan", request).await?;
+    let expected = json!([
+        "waits for the VM's next stop: 64 MiB of memory",
+        "ignoring `clock_offset_minutes`, which only a new VM takes",
+    ]);
+    ensure!(plan.json["notes"] == expected, "{}", plan.text);
+    site.cluster.finish()
+}

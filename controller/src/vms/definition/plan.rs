@@ -6,7 +6,7 @@ use bellwether_core::storage::catalog::check_name;
 use bellwether_core::vm::hardware::changed;
 use bellwether_planner::{CurrentVm, DiskPlan, NicPlan, Options, Power, Size, WantedVm, Wording};
 use bellwether_proto::v1;
-use bellwether_types::vm::settings::{NAMED_VERSION, Values};
+use bellwether_types::vm::settings::{NAMED_VERSION, Setting, Values};
 
 use super::{defined_vm, translate};
 use crate::base::commit::require_tasks;
@@ -31,6 +31,8 @@ pub struct Plan {
     problem: Option<String>,
     /// Whether the definition empties a list or map that the caller may not read.
     clears_secrets: bool,
+    /// The settings that differ, but that only a new VM takes.
+    ignored: Vec<&'static str>,
 
     /// The plain settings that the definition gives.
     pub settings: Values,
@@ -91,6 +93,7 @@ impl Plan {
         }
         if let Some(vm) = &existing {
             plan.check_sector_sizes(vm);
+            plan.hide_replaced_changes(vm, &current.settings);
             if !requester.scope.has(Permission::VmEdit, &vm.profile.pool) {
                 plan.add_hidden_clearings(&wanted);
             }
@@ -132,6 +135,12 @@ impl Plan {
             hardware: planned.hardware,
             ..Self::default()
         };
+        // Clients repeat the other ignored keys, such as a disk's image, in every request.
+        for key in planned.ignored {
+            if Setting::find(key).is_ok() {
+                plan.ignored.push(key);
+            }
+        }
         plan.take_disks(planned.disks, definition, current);
         plan.take_nics(planned.nics, definition);
         plan
@@ -218,6 +227,18 @@ impl Plan {
         }
     }
 
+    /// Leaves the pending changes that this plan replaces out of its notes. `next` has the settings after a stop.
+    fn hide_replaced_changes(&mut self, vm: &Vm, next: &Values) {
+        for difference in next.differences(&self.settings) {
+            for change in &vm.changes {
+                if change.setting() == Some(difference.setting) {
+                    let line = change.to_string();
+                    self.vm.next_changes.retain(|it| *it != line);
+                }
+            }
+        }
+    }
+
     /// Hidden secrets look empty, so the planner finds no change in emptying them. It counts as one even if the VM has
     /// none, because the caller may not learn that.
     fn add_hidden_clearings(&mut self, wanted: &WantedVm) {
@@ -299,22 +320,21 @@ impl Plan {
     }
 
     pub fn into_message(self) -> v1::VmPlan {
-        let down = if self.vm.pending.is_empty() {
-            None
-        } else {
-            Some(format!("it is not running: {}", self.vm.pending))
-        };
+        let mut notes = Vec::new();
+        for change in &self.vm.next_changes {
+            notes.push(format!("waits for the VM's next stop: {change}"));
+        }
+        if !self.vm.pending.is_empty() {
+            notes.push(format!("it is not running: {}", self.vm.pending));
+        }
+        for key in &self.ignored {
+            notes.push(format!("ignoring `{key}`, which only a new VM takes"));
+        }
         v1::VmPlan {
             current: if self.is_new() { None } else { Some(self.current) },
             id: self.vm.id,
             changes: self.changes,
-            notes: self
-                .vm
-                .next_changes
-                .iter()
-                .map(|it| format!("waits for the VM's next stop: {it}"))
-                .chain(down)
-                .collect(),
+            notes,
             problem: self.problem.unwrap_or_default(),
             obstacle: String::new(),
             disk_paths: self
