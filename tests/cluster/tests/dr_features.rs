@@ -16,6 +16,7 @@ async fn replication_follows_changes_at_both_sites() -> Result<()> {
 
     let (test, _) = pair.test(WEST, "web").await?;
     west.bell("vm checkpoint create db-test --name kept").await?;
+    west.refused("dr end-test db-test", "`bell dr tests`").await?;
     west.bell(&format!("dr end-test {test}")).await?;
 
     pair.apply_plan(WEST, "name = 'all'\n[[tier]]\nname = 'all'\nvms = ['web', 'db']").await?;
