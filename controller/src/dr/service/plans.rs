@@ -73,7 +73,7 @@ async fn end_recovery_test(
 ) -> Result<v1::Done, Error> {
     if !controller.state().dr.tests.contains_key(&test) {
         return Err(Error::not_found(format!(
-            "there is no recovery test `{}`; it may have expired, and `bell dr tests` lists the names of the present ones",
+            "there is no recovery test `{}`; it may have expired, see `bell dr tests`",
             bellwether_types::text::excerpt(&test)
         )));
     }
