@@ -28,15 +28,17 @@ async fn state(soak: &Soak, vm: &Vm, protection: Protection) -> Result<Value> {
     Ok(row[format!("{protection:?}").to_lowercase()].clone())
 }
 
+pub async fn require_state(soak: &Soak, vm: &Vm, of: Protection, expected: &str) -> Result<()> {
+    let found = state(soak, vm, of).await?;
+    ensure!(found["state"] == expected, "{found}");
+    Ok(())
+}
+
 async fn wait_for_state(soak: &mut Soak, vm: &Vm, of: Protection, expected: &str) -> Result<()> {
     soak.log(vm.site, &format!("bell protection # until {of:?} of {} is {expected}", vm.name));
     let what = format!("{of:?} of VM {} to be {expected}", vm.name);
-    wait_for(&what, soak.timeout, async || {
-        let found = state(soak, vm, of).await?;
-        ensure!(found["state"] == expected, "{found}");
-        Ok(Some(()))
-    })
-    .await
+    wait_for(&what, soak.timeout, async || require_state(soak, vm, of, expected).await.map(Some))
+        .await
 }
 
 /// Ends the operation if a VM's site has a backup policy, which could make the VM's replication not ready.

@@ -39,14 +39,17 @@ fn resize(storage: &Path, bytes: u64) -> Result<()> {
     mount_remount(storage, MountFlags::empty(), options.as_c_str()).context("resize the storage")
 }
 
-/// Shrinks a site's default storage to the size of its files.
-async fn fill(soak: &mut Soak, site: usize) -> Result<()> {
-    soak.log(site, "# the default storage is full");
+/// Shrinks a site's default storage to the size of its files, and waits until a protection of the VM is not ready.
+async fn fill(soak: &mut Soak, site: usize, vm: &Vm, of: Protection) -> Result<()> {
+    soak.log(site, &format!("# the default storage is full, until {of:?} is not ready"));
     let storage = soak.pair.cluster(site).storage();
-    // The kernel refuses the size if a file has grown meanwhile.
-    wait_for("the storage to be full", soak.timeout, async || {
+    let what = format!("{of:?} of VM {} to be not ready on a full storage", vm.name);
+    wait_for(&what, soak.timeout, async || {
+        // Shrink it each time, because the clean-up of an earlier operation may free space. The kernel refuses the
+        // size if a file has grown meanwhile.
         let space = rustix::fs::statvfs(storage)?;
-        resize(storage, (space.f_blocks - space.f_bfree) * space.f_frsize).map(Some)
+        resize(storage, (space.f_blocks - space.f_bfree) * space.f_frsize)?;
+        readiness::require_state(soak, vm, of, "not_ready").await.map(Some)
     })
     .await
 }
@@ -60,8 +63,7 @@ async fn fill_storage(soak: &mut Soak) -> Result<()> {
     require(soak.may_kill && soak.model.vms_at(EAST).all(Vm::recovers_from_crash))?;
     let is_on_default = |vm: &Vm| vm.disks[0].storage.as_deref() == Some("default");
     let vm = soak.vm(|vm| vm.site == EAST && vm.is_running() && is_on_default(vm))?;
-    fill(soak, EAST).await?;
-    readiness::becomes_not_ready(soak, &vm, Protection::Failover).await?;
+    fill(soak, EAST, &vm, Protection::Failover).await?;
     make_room(soak, EAST)?;
     readiness::becomes_ready(soak, &vm, Protection::Failover).await?;
     crashes::lose_host_of(soak, &vm, false).await
@@ -72,8 +74,7 @@ async fn fill_recovery_site(soak: &mut Soak) -> Result<()> {
     let group = soak.model.group_of(&vm);
     require(group.iter().all(|vm| vm.can_run() && vm.power != Power::Paused))?;
     readiness::require_no_policy(soak, &vm)?;
-    fill(soak, vm.other_site()).await?;
-    readiness::becomes_not_ready(soak, &vm, Protection::Replication).await?;
+    fill(soak, vm.other_site(), &vm, Protection::Replication).await?;
     make_room(soak, vm.other_site())?;
     readiness::becomes_ready(soak, &vm, Protection::Replication).await?;
     recovery::fail_group_over(soak, &group).await
