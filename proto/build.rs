@@ -43,6 +43,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "managed_ceph.proto",
         "definition.proto",
         "encryption.proto",
+        "incident.proto",
     ];
     for file in files {
         println!("cargo::rerun-if-changed=proto/{file}");

@@ -29,6 +29,7 @@ use crate::contexts::Context;
 use crate::exit::{Exit, Failure, Subject, reason_of};
 
 pub type Audit = v1::audit_client::AuditClient<Connection>;
+pub type Incidents = v1::incidents_client::IncidentsClient<Connection>;
 pub type Availability = v1::availability_client::AvailabilityClient<Connection>;
 pub type Authority = v1::authority_client::AuthorityClient<Connection>;
 pub type BackupRecovery = v1::backup_recovery_client::BackupRecoveryClient<Connection>;
@@ -86,7 +87,7 @@ macro_rules! services {
 
 services!(ChannelTimes::default() => Client, Machines, Networks, Replications, Shutdowns, Sites);
 services!(ChannelTimes::default() => Directories, Monitoring, Notifications, Pools, Sessions, Users);
-services!(ChannelTimes::default() => Availability, Standbys, Tasks);
+services!(ChannelTimes::default() => Availability, Incidents, Standbys, Tasks);
 services!(ChannelTimes::bulk() => BackupRecovery, Ceph, ConfigurationBackups, Diagnostics, Encryption);
 services!(ChannelTimes::default() => Maintenance);
 services!(ChannelTimes::default() => Authority);

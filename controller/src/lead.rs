@@ -118,7 +118,11 @@ pub async fn run(controller: Arc<Controller>) -> anyhow::Result<()> {
                     lease_ms: controller.timing.lease_ms,
                     leading_since: since,
                 };
-                controller.note(|observed| observed.begin_leading(leader_timing, leaderless_ms));
+                let has_predecessor = controller.raft.predecessor().is_some();
+                controller.note(|observed| {
+                    observed.begin_leading(leader_timing, leaderless_ms);
+                    observed.has_predecessor = has_predecessor;
+                });
                 let leadership = Leadership { controller: Arc::clone(&controller), term };
                 tracing::info!(term, "became the leader");
                 backup::damage::inherit_doubts(&controller);

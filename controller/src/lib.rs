@@ -20,6 +20,7 @@ mod fencing;
 mod forward;
 mod guard;
 mod identity;
+mod incidents;
 mod lead;
 mod maintenance;
 mod members;

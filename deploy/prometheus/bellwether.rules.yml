@@ -101,7 +101,7 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} VMs of cluster {{ $labels.cluster }} could not fail over"
+          summary: "{{ $value }} VMs of cluster {{ $labels.cluster }} would not fail over"
           description: "`bell protection` says why."
       - alert: BellwetherStandbyMissing
         expr: count by (cluster) (max by (cluster, vm) (bellwether_vm_standby_ready) == 0)
@@ -115,7 +115,7 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} VMs of cluster {{ $labels.cluster }} could not be restored from a backup"
+          summary: "{{ $value }} VMs of cluster {{ $labels.cluster }} would not be restorable from a backup"
           description: "`bell protection` says why."
       - alert: BellwetherRecoveryImpossible
         expr: count by (cluster) (max by (cluster, vm) (bellwether_vm_replica_ready) == 0)

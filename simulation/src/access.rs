@@ -111,7 +111,12 @@ fn notify(state: &State, rng: &mut Rng) -> (&'static str, Change) {
         let cursor = rng.below(state.next_event);
         return (
             "deliver",
-            Change::Notification(NotificationChange::Delivered { name, cursor, dropped: 0 }),
+            Change::Notification(NotificationChange::Delivered {
+                name,
+                cursor,
+                dropped: 0,
+                told: [].into(),
+            }),
         );
     }
     let url = ServerSecret { value: "https://chat.example/hook".into() };

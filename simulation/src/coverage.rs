@@ -248,6 +248,7 @@ pub const EXPECTED: &[(&str, &[&str])] = &[
     (crate::placement::GROUP, crate::placement::CASES),
     (crate::shutdown::GROUP, crate::shutdown::CASES),
     (crate::rotation::GROUP, crate::rotation::CASES),
+    (crate::incidents::GROUP, crate::incidents::CASES),
     (crate::work::GROUP, crate::work::CASES),
 ];
 

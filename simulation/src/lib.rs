@@ -48,6 +48,7 @@ mod direct;
 mod disk_move;
 mod faults;
 mod fencer;
+mod incidents;
 mod kernel;
 mod linear;
 mod maintain;

@@ -250,6 +250,7 @@ impl World {
             self.check_version(applied);
             crate::shutdown::check(self, applied);
             crate::pc::check(self, applied);
+            crate::incidents::check(self, applied);
             crate::narrate::applied(self, applied);
             crate::rotation::applied(self, applied.after);
             crate::work::applied(self, applied);

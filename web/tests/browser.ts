@@ -65,7 +65,7 @@ export async function logIn(browser: Browser, node: number, user = 'admin', pass
   const page = await newTab(browser, node);
   await page.goto('/');
   await submitLogin(page, user, password);
-  await page.getByRole('banner').getByText('Live').waitFor();
+  await page.getByRole('banner').locator('.health.live').waitFor();
   return page;
 }
 

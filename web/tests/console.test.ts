@@ -28,6 +28,7 @@ import {
   visit,
 } from './browser.js';
 import { bell, consoleUrl, control, EMULATED_BOOT, eventually, NODES, setting, withProvider } from './cluster.js';
+import { showsLostHost, showsLostLeader } from './incidents.js';
 
 const VM = 'browser-1';
 const MARKUP = '<img src=x onerror=alert(1)><b>bold</b>';
@@ -467,6 +468,8 @@ step('no view has a serious accessibility violation, in light or dark, or is cli
     assert(seen.includes(path), path);
 });
 
+let loss = { host: '', incident: '' };
+
 step('the loss of a node is shown, with the failover and its timeline', async () => {
   const lost = await vmNode(admin);
   const page = await logIn(browser, others(lost)[0]);
@@ -485,9 +488,7 @@ step('the loss of a node is shown, with the failover and its timeline', async ()
   await page.getByText(/with .* of detection/).waitFor();
   await page.locator('.timeline li:has(.tone-ok)').getByText('proof:').first().waitFor();
   assert.deepEqual(await inaccessible(page), []);
-  await visit(page, '/');
-  await page.getByRole('heading', { name: /your attention/ }).waitFor();
-  assert.deepEqual(await unreadable(page), []);
+  loss = { host: `node${lost}`, incident: await showsLostHost(page, `node${lost}`, VM) };
   await control('power-on', lost);
   await healthy(page);
   await page.close();
@@ -498,7 +499,8 @@ step('a session outlasts the leader, and a tab on the leader names the other con
   const [follower] = others(leader);
   const [onLeader, page] = [await logIn(browser, leader), await logIn(browser, follower)];
   await visit(page, `/vms/${VM}`);
-  await control('kill-controller', leader);
+  await showsLostLeader(page, { ...loss, leader: `node${leader}`, vm: VM }, () => control('kill-controller', leader));
+  await visit(page, `/vms/${VM}`);
 
   const banner = onLeader.getByRole('region', { name: 'Connection' });
   await banner.getByText('This controller is unreachable').waitFor();

@@ -7,7 +7,7 @@ const HEADINGS: [(&str, &[&str]); 8] = [
     ("Cluster commands", &["status", "cluster", "node", "storage", "network"]),
     ("VM commands", &["vm", "disk", "image", "apply"]),
     ("Backup and recovery commands", &["protection", "backup", "site", "replication", "dr"]),
-    ("Monitoring commands", &["task", "event", "notify", "audit", "support-bundle"]),
+    ("Monitoring commands", &["incident", "task", "event", "notify", "audit", "support-bundle"]),
     ("Planning commands", &["what-if", "explain", "simulate"]),
     ("Access commands", &["user", "role", "token", "certificate", "directory", "pool"]),
     ("Client commands", &["login", "logout", "whoami", "context", "completions", "help"]),

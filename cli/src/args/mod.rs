@@ -65,7 +65,7 @@ pub use site::*;
 pub use storage::*;
 pub use transfer::*;
 pub use vm::*;
-pub use watch::{EventCommand, EventList, TaskCommand};
+pub use watch::{EventCommand, EventList, IncidentCommand, TaskCommand};
 pub use why::{ExplainCommand, WhatIfCommand};
 
 use crate::exit::EXIT_CODES;
@@ -287,6 +287,12 @@ pub enum Command {
     /// Show the cluster's event log
     #[command(subcommand)]
     Event(EventCommand),
+    /// Show the losses of hosts, and what became of their VMs
+    ///
+    /// An incident begins when a host, its controller or its storage is lost without notice. It ends when the host
+    /// is back, drained or removed, and none of its VMs waits. `bell status` shows the open ones.
+    #[command(subcommand)]
+    Incident(IncidentCommand),
     /// Send events by webhook or mail
     #[command(subcommand)]
     Notify(NotifyCommand),

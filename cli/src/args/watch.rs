@@ -1,4 +1,4 @@
-//! `bell task …` and `bell event …`.
+//! `bell task …`, `bell incident …` and `bell event …`.
 
 use clap::{Args, Subcommand};
 
@@ -41,6 +41,21 @@ pub enum TaskCommand {
     #[command(after_help = "Example:\n  bell task list\n  bell task cancel 42")]
     Cancel {
         /// Task ID, as listed by `bell task list`
+        id: u64,
+    },
+}
+
+#[derive(Subcommand, Debug)]
+pub enum IncidentCommand {
+    /// List the open incidents and the last 100 that have ended, the newest first
+    #[command(after_help = "Example:\n  bell incident list")]
+    List,
+    /// Show an incident's timeline, and each VM's fence proof and downtime
+    ///
+    /// A downtime runs from the last contact with the host until the VM runs again, without the guest's boot.
+    #[command(after_help = "Example:\n  bell incident show 3")]
+    Show {
+        /// Incident ID, as listed by `bell incident list`
         id: u64,
     },
 }

@@ -16,6 +16,7 @@ mod disk;
 mod dr;
 mod event;
 mod image;
+mod incident;
 mod log;
 mod maintain;
 mod network;
@@ -193,6 +194,7 @@ async fn dispatch(session: Session<'_>, command: Command) -> Result<(), Failure>
         Command::WhatIf(command) => why::what_if(&session, command).await,
         Command::Explain(command) => why::explain(&session, command).await,
         Command::Simulate { file } => simulate::run(&session, &file),
+        Command::Incident(command) => incident::run(&session, command).await,
         Command::Event(command) => event::run(&session, command).await,
         Command::Apply(args) => apply::run(&session, args).await,
         Command::Notify(command) => notify::run(&session, command).await,

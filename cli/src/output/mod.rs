@@ -12,6 +12,7 @@ pub mod backup;
 mod cluster_recovery;
 #[cfg(test)]
 mod escape_tests;
+pub mod incident;
 mod json;
 mod machine;
 mod measures;

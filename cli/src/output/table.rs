@@ -249,7 +249,7 @@ pub fn tasks(tasks: &[v1::Task], now_ms: u64) -> Table {
         if has_subjects {
             row.push(or_dash(&task.subject));
         }
-        row.push(task.error.clone());
+        row.push(if task.error.is_empty() { task.warning.clone() } else { task.error.clone() });
         table.row(row);
     }
     table
@@ -280,6 +280,7 @@ pub fn task(task: &v1::Task, now_ms: u64) -> String {
         .add("Activity", activity(task).unwrap_or_default())
         .add("Outcome", task_outcome(task).to_owned())
         .add("Error", task.error.clone())
+        .add("Warning", task.warning.clone())
         .add("Requested by", task.requested_by.clone())
         .add(
             "Started",
@@ -353,7 +354,8 @@ pub fn cluster_status(status: &v1::ClusterStatus) -> String {
         ];
         table.row(labels.append(cells, &controller.site, &controller.rack));
     }
-    let banner = super::availability::banner(&status.failover_suspensions, super::now_ms());
+    let banner = super::incident::banner(&status.incidents)
+        + &super::availability::banner(&status.failover_suspensions, super::now_ms());
     let gap = if banner.is_empty() { "" } else { "\n" };
     format!("{banner}{gap}{}\n{}", sheet.render(), table.render(None))
 }

@@ -26,6 +26,7 @@ impl State {
         }
         self.resume_fills(at);
         self.forget_released_replica_disks();
+        self.settle_incidents(at);
         debug_assert!(self.invariants().is_ok(), "{:?}", self.invariants());
         outcome
     }
@@ -121,7 +122,9 @@ impl State {
             Change::RegisterNode(registration) => {
                 self.register_node(at, registration).inspect(|_| self.assign_node_addresses())
             }
-            Change::NodeUnknown { node, boot_id } => self.node_unknown(at, node, boot_id),
+            Change::NodeUnknown { node, boot_id, last_contact } => {
+                self.node_unknown(at, node, boot_id, last_contact)
+            }
             Change::NodeOnline { node, boot_id } => self.node_online(at, node, boot_id),
             Change::Cordon { node, cordoned: true } => self.cordon(at, node, true),
             Change::Cordon { node, cordoned: false } => {
@@ -209,6 +212,8 @@ impl State {
         about: EventSubject<'_>,
         text: impl Into<String>,
     ) {
+        let text = text.into();
+        let incident = self.file_event(at, about, &text);
         let vm = about.vm.and_then(|id| self.vms.get(&id));
         let event = Event {
             seq: self.next_event,
@@ -218,7 +223,8 @@ impl State {
             vm_id: if self.version >= crate::version::BY_ID { vm.map(|vm| vm.id) } else { None },
             node: about.node.map(str::to_owned),
             task: about.task,
-            text: text.into(),
+            text,
+            incident,
             summary: None,
             pool: vm.map(|vm| vm.profile.pool.clone()).unwrap_or_default(),
         };
@@ -243,6 +249,8 @@ pub(crate) struct EventSubject<'a> {
     pub vm: Option<VmId>,
     pub node: Option<&'a str>,
     pub task: Option<TaskId>,
+    /// Needed only if it does not follow from the VM or the node.
+    pub incident: Option<u64>,
 }
 
 impl<'a> EventSubject<'a> {
@@ -251,6 +259,9 @@ impl<'a> EventSubject<'a> {
     }
     pub fn node(node: &'a str) -> Self {
         Self { node: Some(node), ..Self::default() }
+    }
+    pub fn incident(incident: Option<u64>) -> Self {
+        Self { incident, ..Self::default() }
     }
     pub fn task(vm: VmId, task: TaskId) -> Self {
         Self { vm: Some(vm), task: Some(task), ..Self::default() }

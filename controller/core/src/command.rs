@@ -86,6 +86,8 @@ pub enum Change {
     NodeUnknown {
         node: NodeId,
         boot_id: BootId,
+        /// When a leader last heard from it, if that is known. Set from cluster version 4 on.
+        last_contact: Option<u64>,
     },
     /// The node is reachable again, in the same boot.
     NodeOnline {

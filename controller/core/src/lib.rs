@@ -21,6 +21,7 @@ pub mod command;
 pub mod config;
 pub mod dr;
 pub mod fencing;
+pub mod incidents;
 mod invariants;
 pub mod legacy;
 pub mod maintenance;

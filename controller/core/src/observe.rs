@@ -62,6 +62,8 @@ pub struct Observed {
     pub leader_timing: Option<LeaderTiming>,
     /// No lease of an earlier leader has started after this time. `None` stands for the election.
     pub last_earlier_grant: Option<u64>,
+    /// Whether this controller has followed an earlier leader since it started.
+    pub has_predecessor: bool,
     /// When this leader answered each renewal that came before [`Self::begin_leading`].
     pub early_renewals: BTreeMap<NodeId, u64>,
     /// The node on the previous leader's host, if this leader cannot connect to it. Its silence includes the election.
@@ -161,6 +163,16 @@ impl Observed {
     pub(crate) fn silent_since(&self, node: NodeId, leading_since: u64) -> u64 {
         let early = self.early_renewals.get(&node).copied().unwrap_or(0);
         self.nodes.get(&node).map_or(0, |report| report.received_at).max(early).max(leading_since)
+    }
+
+    /// When a node was last heard of. For one that has never reported to this leader, it is when the previous leader
+    /// was, if this controller ran then.
+    pub(crate) fn last_contact(&self, node: NodeId) -> Option<u64> {
+        if let Some(report) = self.nodes.get(&node) {
+            return Some(report.received_at);
+        }
+        let earlier = self.last_earlier_grant.filter(|_| self.has_predecessor);
+        earlier.max(self.early_renewals.get(&node).copied())
     }
 
     /// Discards all reports for a new leadership, before which no leader has been confirmed for `leaderless_ms`.

@@ -127,6 +127,8 @@ pub const CLOCK_FREE_EXPIRY: u32 = 4;
 pub const CEPH_HOST_KEYS: u32 = 4;
 /// From this version on, the stopped copy of a replicated VM can take the name that the VM has at its owner site.
 pub const COPY_NAMES: u32 = 4;
+/// From this version on, the loss of a host is recorded as an incident, and a task that is done can have a warning.
+pub const INCIDENTS: u32 = 4;
 /// The highest version that this program supports.
 pub const LATEST: u32 = bellwether_types::capability::CLUSTER_VERSION;
 
@@ -211,6 +213,10 @@ impl Change {
             Self::Shutdown(
                 ShutdownChange::Stop { auto_start: true, .. } | ShutdownChange::AutoStart { .. },
             ) => AUTO_START,
+            Self::NodeUnknown { last_contact: Some(_), .. } => INCIDENTS,
+            Self::Notification(NotificationChange::Delivered { told, .. }) if !told.is_empty() => {
+                INCIDENTS
+            }
             Self::RedeemTokenWithKey(_) => REPEATABLE_JOINS,
             Self::Profile { change: ProfileChange::NoteNoStandby { .. }, .. } => FAULT_TOLERANCE,
             Self::BeginThinCheckpoint { .. }

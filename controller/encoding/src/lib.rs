@@ -21,6 +21,7 @@ mod disk_move;
 mod dr;
 mod ha;
 mod hardware;
+mod incidents;
 mod maintain;
 mod notifications;
 mod placement;

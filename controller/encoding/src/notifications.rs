@@ -14,11 +14,11 @@ oneof!(Channel => NotificationChannel in notification_channel { Webhook(settings
 message!(WebhookSettings => WebhookSettings { url, secret, headers });
 message!(MailSettings => MailSettings { server, insecure, user, password, from, to });
 message!(EventFilter => EventFilter { level, nodes, vms, pools, text, vm_ids });
-message!(Delivery => Delivery { cursor, dropped, dropped_reported, sent_at, error, warned_at });
+message!(Delivery => Delivery { cursor, dropped, dropped_reported, sent_at, error, warned_at, told });
 oneof!(NotificationChange => NotificationChange in notification_change {
     Set { name, settings },
     Delete { name },
-    Delivered { name, cursor, dropped },
+    Delivered { name, cursor, dropped, told },
     Failed { name, error },
     NoteController { id, is_reachable },
     WarnOfCertificate { text },
@@ -39,8 +39,13 @@ mod tests {
         let filter =
             EventFilter { level: Level::Error, nodes, vms, vm_ids, pools, text: "lost".into() };
         let settings = TargetSettings { channel: Channel::Mail(mail), ca_pem: "ca".into(), filter };
-        let delivery =
-            Delivery { cursor: 7, dropped: 2, warned_at: Some(0), ..Delivery::default() };
+        let delivery = Delivery {
+            cursor: 7,
+            dropped: 2,
+            warned_at: Some(0),
+            told: [3].into(),
+            ..Delivery::default()
+        };
         let all = Notifications {
             targets: [("ops".to_owned(), Target { settings, delivery })].into(),
             lost_controllers: [2].into(),

@@ -44,6 +44,7 @@ impl Convert<pb::State> for State {
             recovery: unless_empty(Some(recovery_to_wire(&self.recovery))),
             ha: unless_empty(self.ha.to_wire()),
             readiness: unless_empty(self.readiness.to_wire()),
+            incidents: unless_empty(self.incidents.to_wire()),
             shutdown: unless_empty(self.shutdown.to_wire()),
         }
     }
@@ -82,6 +83,7 @@ impl Convert<pb::State> for State {
             maintenance: Convert::from_wire(wire.maintenance)?,
             ha: Convert::from_wire(wire.ha)?,
             readiness: Convert::from_wire(wire.readiness)?,
+            incidents: Convert::from_wire(wire.incidents)?,
             shutdown: Convert::from_wire(wire.shutdown)?,
             recovery: Convert::from_wire(wire.recovery)?,
             index: Index::default(),

@@ -326,10 +326,10 @@ oneof!(Step => Step in step {
 message!(LogLine => LogLine { at, text, is_proof });
 message!(Task => Task {
     id, kind, vm, vm_name, by, step, step_no, retry_at, wanted, tried, failures, source, destination,
-    proof, outcome, since, created_at, ended_at, measures, log, pool, is_cancelled, via, exit, results,
+    proof, outcome, since, created_at, ended_at, measures, log, pool, is_cancelled, via, exit, results, warning,
 });
 enumeration!(Level { Info, Warn, Error });
-message!(Event => Event { seq, at, level, vm, node, task, text, pool, vm_id, summary });
+message!(Event => Event { seq, at, level, vm, node, task, text, pool, vm_id, summary, incident });
 
 // command.proto
 
@@ -342,7 +342,7 @@ oneof!(Change => Change in change {
     RedeemTokenForBoth { hash, name, address, ports, host_secret_hash },
     RedeemTokenWithKey(redemption),
     RegisterNode(registration),
-    NodeUnknown { node, boot_id },
+    NodeUnknown { node, boot_id, last_contact },
     NodeOnline { node, boot_id },
     Cordon { node, cordoned },
     ConfirmDown { node, who },

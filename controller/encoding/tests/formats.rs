@@ -70,7 +70,7 @@ fn commands() -> Vec<Command> {
         step(1, 2, StepEvent::Prepared),
         step(1, 3, StepEvent::Activated { measures: Measures::from([("lock_us".into(), 9)]) }),
         Change::SetPaused { vm, paused: true },
-        Change::NodeUnknown { node, boot_id: BootId::from_uuid(uuid(5)) },
+        Change::NodeUnknown { node, boot_id: BootId::from_uuid(uuid(5)), last_contact: None },
         Change::BeginTask(request(TaskKind::Failover)),
     ];
     changes.into_iter().zip(1_000..).map(|(change, at)| Command { at, change }).collect()

@@ -58,15 +58,16 @@ fn message(settings: &MailSettings, notice: &Notice) -> Result<Message> {
     let automatic = HeaderName::new_from_ascii_str("Auto-Submitted");
     let mut builder = Message::builder()
         .from(from)
-        .subject(notice.summary())
+        .subject(notice.subject())
         .message_id(Some(id))
         .header(ContentType::TEXT_PLAIN)
         .raw_header(HeaderValue::new(automatic, "auto-generated".to_owned()));
     for recipient in &settings.to {
         builder = builder.to(mailbox(recipient)?);
     }
-    let body = notice.lines(usize::MAX).join("\n") + "\n";
-    builder.body(body).map_err(|error| Error::Invalid(format!("cannot compose the mail: {error}")))
+    builder
+        .body(notice.body())
+        .map_err(|error| Error::Invalid(format!("cannot compose the mail: {error}")))
 }
 
 fn mailbox(text: &str) -> Result<Mailbox> {

@@ -6,20 +6,22 @@ use bellwether_types::text::shorten;
 const SUMMARY_CHARS_MAX: usize = 160;
 const LINE_CHARS_MAX: usize = 1_000;
 
-/// A batch of events. A batch with no events and `dropped == 0` is a test message.
+/// A batch of events. One that tells nothing is a test message.
 #[derive(Clone, Default, Debug)]
 pub struct Notice {
     pub cluster: String,
     pub cluster_id: String,
     /// The events, oldest first.
     pub events: Vec<v1::Event>,
+    /// The incidents to which the events belong, and those whose end a mail reports.
+    pub incidents: Vec<v1::Incident>,
     /// How many events left the event log before they could be sent.
     pub dropped: u64,
 }
 
 impl Notice {
     pub(crate) fn is_test(&self) -> bool {
-        self.events.is_empty() && self.dropped == 0
+        self.events.is_empty() && self.incidents.is_empty() && self.dropped == 0
     }
 
     /// A one-line summary that quotes the most severe event, or the first of several equally severe ones.
@@ -38,6 +40,34 @@ impl Notice {
             None => "events were dropped".to_owned(),
         };
         format!("[{}] {quote}", self.cluster)
+    }
+
+    /// A mail is about its first open incident, or else its first, unless it has an error that belongs to none.
+    pub(crate) fn subject(&self) -> String {
+        let has_other_error = self.events.iter().any(|it| it.incident == 0 && it.level == "error");
+        let incident = self.incidents.iter().find(|it| it.ended_ms == 0).or(self.incidents.first());
+        let Some(incident) = incident.filter(|_| !has_other_error) else { return self.summary() };
+        let state = if incident.ended_ms == 0 { incident.level.as_str() } else { "over" };
+        let others = self.events.iter().filter(|it| it.incident == 0 && it.level != "info");
+        let more = match self.incidents.len() - 1 + others.count() {
+            0 => String::new(),
+            more => format!(" (and {more} more)"),
+        };
+        format!("[{}] {state}: {}{more}", self.cluster, shorten(&incident.title, SUMMARY_CHARS_MAX))
+    }
+
+    /// A paragraph for each incident, and then the events.
+    pub(crate) fn body(&self) -> String {
+        let mut body = String::new();
+        for it in &self.incidents {
+            let when = match it.ended_ms {
+                0 => format!("since {}", time(it.began_ms)),
+                ended => format!("({} to {})", time(it.began_ms), time(ended)),
+            };
+            let text = shorten(&format!("{} {when}. {}", it.title, it.text), LINE_CHARS_MAX);
+            body += &format!("{text}\nFor the timeline, run `bell incident show {}`.\n\n", it.id);
+        }
+        body + &self.lines(usize::MAX).join("\n") + "\n"
     }
 
     /// One line for each of the first `events_max` events, and lines that count the omitted and the dropped events.
@@ -63,10 +93,13 @@ impl Notice {
     }
 }
 
+fn time(at_ms: u64) -> jiff::Timestamp {
+    let seconds = i64::try_from(at_ms / 1_000).unwrap_or_default();
+    jiff::Timestamp::from_second(seconds).unwrap_or_default()
+}
+
 fn line(event: &v1::Event) -> String {
-    let seconds = i64::try_from(event.at_ms / 1_000).unwrap_or_default();
-    let time = jiff::Timestamp::from_second(seconds).unwrap_or_default();
-    format!("{time} {} {}", event.level, shorten(&text(event), LINE_CHARS_MAX))
+    format!("{} {} {}", time(event.at_ms), event.level, shorten(&text(event), LINE_CHARS_MAX))
 }
 
 /// An event's text after the VM and the node that it is about. A list of events has columns for those, so the text may
@@ -98,7 +131,7 @@ pub(crate) mod tests {
             cluster: "lab".into(),
             cluster_id: "c1".into(),
             events: events.collect(),
-            dropped: 0,
+            ..Notice::default()
         }
     }
 

@@ -190,6 +190,7 @@ fn body(notice: &Notice) -> Value {
             "vm": event.vm,
             "task": event.task,
             "text": event.text,
+            "incident": notice.incidents.iter().find(|it| it.id == event.incident).map(incident),
         })
     };
     let text = if notice.events.len() == 1 && notice.dropped == 0 {
@@ -204,6 +205,17 @@ fn body(notice: &Notice) -> Value {
         "test": notice.is_test(),
         "dropped": notice.dropped,
         "events": notice.events.iter().map(event).collect::<Vec<_>>(),
+    })
+}
+
+fn incident(incident: &v1::Incident) -> Value {
+    json!({
+        "id": incident.id,
+        "host": incident.host,
+        "title": incident.title,
+        "text": incident.text,
+        "began_ms": incident.began_ms,
+        "ended_ms": incident.ended_ms,
     })
 }
 

@@ -14,6 +14,7 @@ use bellwether_proto::v1::backups_server::BackupsServer;
 use bellwether_proto::v1::definitions_server::DefinitionsServer;
 use bellwether_proto::v1::diagnostics_server::DiagnosticsServer;
 use bellwether_proto::v1::encryption_server::EncryptionServer;
+use bellwether_proto::v1::incidents_server::IncidentsServer;
 use bellwether_proto::v1::join_server::JoinServer;
 use bellwether_proto::v1::machines_server::MachinesServer;
 use bellwether_proto::v1::maintenance_server::MaintenanceServer;
@@ -55,6 +56,7 @@ pub fn admin_routes(controller: &Arc<Controller>) -> Routes {
         .add_service(AvailabilityServer::new(api.clone()))
         .add_service(BackupRecoveryServer::new(api.clone()))
         .add_service(BackupsServer::new(api.clone()))
+        .add_service(IncidentsServer::new(api.clone()))
         .add_service(DiagnosticsServer::new(api.clone()))
         .add_service(DefinitionsServer::new(api.clone()))
         .add_service(EncryptionServer::new(api.clone()))

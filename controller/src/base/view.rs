@@ -11,12 +11,14 @@ use bellwether_core::placement::planner;
 use bellwether_core::state::{Dirtying, Event};
 use bellwether_core::tasks::cluster_task::{AnyTask, ClusterTask};
 use bellwether_core::tasks::task::LogLine;
+use bellwether_core::tasks::work::Operation;
 use bellwether_core::vm::hardware;
 use bellwether_core::{
     Checkpoint, Member, Node, Observed, Place, State, Task, TaskKind, Timing, Vm,
 };
 use bellwether_proto::v1;
 use bellwether_types::{FencingMethod, Mac, Strength, VmRules, VmState};
+use prost::Message;
 
 pub fn member(member: &Member) -> v1::Member {
     v1::Member {
@@ -77,6 +79,7 @@ pub fn node(
             .map(|vm| state.vm_name(vm))
             .collect(),
         standbys: state.standbys_on(node.id).map(|vm| vm.spec.name.clone()).collect(),
+        awaits_confirmation: state.awaits_confirmation(node.id),
         not_returned: not_returned.map(|(vm, why)| (state.vm_name(vm), why)).collect(),
     }
 }
@@ -326,8 +329,26 @@ fn cluster_task(state: &State, task: &ClusterTask) -> v1::Task {
         created_at_ms: task.created_at,
         ended_at_ms: task.ended_at,
         requested_by: task.by.clone(),
+        warning: work_warning(task).unwrap_or_default(),
         log: task_log(state.version, &task.log),
         ..Default::default()
+    }
+}
+
+/// A check is done when it has run, whatever it has found.
+fn work_warning(task: &ClusterTask) -> Option<String> {
+    let work = task.work.as_ref().filter(|_| task.outcome == Some(Ok(())))?;
+    if !matches!(work.operation, Operation::Verify | Operation::CopyBackups | Operation::Validate) {
+        return None;
+    }
+    let result = v1::TaskProgress::decode(work.result.as_slice()).ok()?;
+    let damaged = result.backup.map_or(0, |it| it.damaged.len());
+    let failed =
+        result.work.map_or(0, |it| it.checks.iter().filter(|it| it.verdict == "failed").count());
+    match (damaged, failed) {
+        (0, 0) => None,
+        (0, _) => Some(format!("failed checks: {failed}")),
+        _ => Some(format!("damaged backups: {damaged}")),
     }
 }
 
@@ -368,6 +389,7 @@ pub fn task(state: &State, task: &Task) -> v1::Task {
         destination: name(task.destination),
         requested_by: task.by.to_string(),
         results: task.results.clone(),
+        warning: if outcome == "done" { task.warning.clone() } else { String::new() },
         wait_reason: wait_reason(state, task).unwrap_or_default(),
         measures: measures(task),
         fence_proof: task.proof.as_ref().map(|proof| proof.kind().into()).unwrap_or_default(),
@@ -409,6 +431,7 @@ pub fn event(event: &Event) -> v1::Event {
         node: event.node.clone().unwrap_or_default(),
         task: event.task.map_or(0, |task| task.0),
         text: event.text.clone(),
+        incident: event.incident.unwrap_or(0),
     }
 }
 

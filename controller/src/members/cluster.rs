@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bellwether_core::command::Change;
+use bellwether_core::incidents::Incident;
 use bellwether_core::placement::planner::reserve_warnings;
 use bellwether_core::placement::returns::PlacementChange;
 use bellwether_core::placement::topology::{DomainKind, TopologyChange};
@@ -19,7 +20,7 @@ use crate::base::commit::commit;
 use crate::base::controller::Controller;
 use crate::base::error::{Error, not_started};
 use crate::base::view;
-use crate::scope::Requester;
+use crate::scope::{Requester, Scope};
 use crate::vms::placement::checked_policy;
 
 /// The longest lifetime of a join token: a week.
@@ -94,6 +95,7 @@ pub async fn get_cluster_status(
 }
 
 pub fn cluster_status(controller: &Controller) -> v1::ClusterStatus {
+    let incidents = crate::incidents::list(controller, &Scope::unlimited(), Incident::is_open);
     let state = controller.state();
     let status = controller.raft.status();
     let running = {
@@ -123,6 +125,7 @@ pub fn cluster_status(controller: &Controller) -> v1::ClusterStatus {
         failover_suspensions: view::suspensions(&state),
         shutdown: crate::maintenance::shutdown::status(&state),
         warnings: Vec::new(),
+        incidents,
     }
 }
 

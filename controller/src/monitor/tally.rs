@@ -10,7 +10,6 @@ use prometheus_client::metrics::histogram::Histogram;
 use crate::base::controller::Controller;
 use crate::base::pace::Changes;
 use crate::monitor::Usage;
-use crate::vms::forecast::LastContacts;
 
 /// The polling interval. The state keeps the last 500 ended tasks, and fewer than that end in one interval, so none is
 /// missed.
@@ -94,8 +93,6 @@ pub async fn count_ended_tasks(controller: &Controller) {
     let mut changes = Changes::of(controller);
     loop {
         changes.rest(true, INTERVAL).await;
-        let first = TaskId(controller.part::<Usage>().tally.lock().next_task);
         controller.part::<Usage>().tally.lock().update(&controller.state());
-        LastContacts::update(controller, first);
     }
 }

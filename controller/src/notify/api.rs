@@ -86,7 +86,7 @@ impl NotificationsApi {
     async fn test_notification(&self, request: v1::NotificationRequest) -> Result<v1::Done, Error> {
         let target =
             self.controller.state().notifications.get(&request.name).cloned().map_err(refusal)?;
-        let notice = sender::empty_notice(&self.controller.state());
+        let notice = super::batch::empty_notice(&self.controller.state());
         sender::send(&self.controller, &target.settings, &notice).await.map_err(outbound_status)?;
         Ok(v1::Done {})
     }

@@ -1,6 +1,7 @@
 //! Sends events by webhook and mail. [`bellwether_core::notifications`] keeps each target's place in the event log.
 
 mod api;
+mod batch;
 mod convert;
 mod sender;
 

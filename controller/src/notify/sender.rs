@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use bellwether_core::State;
 use bellwether_core::command::Change;
+use bellwether_core::notifications::mail::HOLD_MS_MAX;
 use bellwether_core::notifications::{Channel, NotificationChange, TargetSettings};
 use bellwether_core::state::EVENTS_MAX;
 use bellwether_outbound::{Error, Notice, mail, webhook};
@@ -20,10 +21,10 @@ use bellwether_types::backoff::Backoff;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
+use super::batch::{self, Batch};
 use super::convert;
 use crate::base::controller::Controller;
 use crate::base::pace::Changes;
-use crate::base::view;
 use crate::notify::Deliveries;
 
 /// How often the targets and the event log are polled.
@@ -32,7 +33,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const GATHER_TIME: Duration = Duration::from_secs(2);
 /// The pause after sending a mail. It is skipped if a full batch of events is waiting.
 const MAIL_INTERVAL: Duration = Duration::from_secs(30);
-const BATCH_EVENTS_MAX: usize = 500;
 const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(300));
 
 /// Runs a sender for each target, and replaces it when the target's settings change.
@@ -57,40 +57,14 @@ pub async fn supervise_senders(controller: Arc<Controller>) {
     }
 }
 
-struct Batch {
-    notice: Notice,
-    /// The change to commit once the target has accepted the batch.
-    receipt: NotificationChange,
-}
-
-impl Batch {
-    fn next(state: &State, name: &str) -> Option<Self> {
-        let target = state.notifications.targets.get(name)?;
-        let events: Vec<_> =
-            target.waiting(state).take(BATCH_EVENTS_MAX).map(view::event).collect();
-        let cursor = events.last().map_or(target.delivery.cursor, |event| event.seq);
-        let dropped = target.delivery.dropped.saturating_sub(target.delivery.dropped_reported);
-        if events.is_empty() && dropped == 0 {
-            return None;
-        }
-        Some(Self {
-            notice: Notice { events, dropped, ..empty_notice(state) },
-            receipt: NotificationChange::Delivered {
-                name: name.to_owned(),
-                cursor,
-                dropped: target.delivery.dropped,
-            },
-        })
-    }
-}
-
 async fn run(controller: Arc<Controller>, name: String, settings: TargetSettings) {
     let is_mail = matches!(settings.channel, Channel::Mail(_));
     loop {
         wait_for_events(&controller, &name).await;
         pause(&controller, &name, GATHER_TIME).await;
+        hold(&controller, &name).await;
         let count = deliver(&controller, &name, &settings).await;
-        if is_mail && count < BATCH_EVENTS_MAX {
+        if is_mail && count < batch::EVENTS_MAX {
             pause(&controller, &name, MAIL_INTERVAL).await;
         }
     }
@@ -104,6 +78,24 @@ async fn pause(controller: &Controller, name: &str, time: Duration) {
     }
 }
 
+/// Waits while a new incident unfolds, so that one mail can tell all of it.
+async fn hold(controller: &Controller, name: &str) {
+    let end = Instant::now() + Duration::from_millis(HOLD_MS_MAX);
+    let holds = || {
+        let (state, now_ms) = (controller.state(), controller.clock.now_ms());
+        let target = state.notifications.targets.get(name);
+        target.is_some_and(|it| it.holds_mail(&state, now_ms)) && !is_urgent(&state, name)
+    };
+    while Instant::now() < end && holds() {
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn next_batch(controller: &Controller, name: &str) -> Option<Batch> {
+    let voters = controller.observed().voters.clone();
+    Batch::next(&controller.state(), &voters, name)
+}
+
 /// Whether the event log is full and the oldest unsent event is in its older half, and so may be dropped soon.
 fn is_urgent(state: &State, name: &str) -> bool {
     let oldest = state.notifications.targets.get(name).and_then(|it| it.waiting(state).next());
@@ -111,13 +103,16 @@ fn is_urgent(state: &State, name: &str) -> bool {
 }
 
 async fn wait_for_events(controller: &Controller, name: &str) {
-    let mut seen = 0;
+    let mut seen = None;
     loop {
-        let next_event = controller.state().next_event;
-        if next_event != seen && Batch::next(&controller.state(), name).is_some() {
+        let now = {
+            let state = controller.state();
+            Some((state.next_event, state.incidents.open().count()))
+        };
+        if now != seen && next_batch(controller, name).is_some() {
             return;
         }
-        seen = next_event;
+        seen = now;
         sleep(POLL_INTERVAL).await;
     }
 }
@@ -126,7 +121,7 @@ async fn wait_for_events(controller: &Controller, name: &str) {
 async fn deliver(controller: &Controller, name: &str, settings: &TargetSettings) -> usize {
     let mut backoff = RETRY;
     loop {
-        let Some(Batch { notice, receipt }) = Batch::next(&controller.state(), name) else {
+        let Some(Batch { notice, receipt }) = next_batch(controller, name) else {
             return 0;
         };
         match send(controller, settings, &notice).await {
@@ -155,13 +150,6 @@ async fn note_failure(controller: &Controller, name: &str, error: String) {
 async fn record(controller: &Controller, change: NotificationChange) -> bool {
     let outcome = controller.propose(Change::Notification(change)).await;
     outcome.inspect_err(|error| tracing::debug!(%error, "cannot record a delivery")).is_ok()
-}
-
-/// A notice without events, which is sent as a test.
-pub fn empty_notice(state: &State) -> Notice {
-    let names = state.cluster.as_ref().map(|it| (it.name.clone(), it.id.to_string()));
-    let (cluster, cluster_id) = names.unwrap_or_default();
-    Notice { cluster, cluster_id, ..Notice::default() }
 }
 
 pub async fn send(
@@ -210,6 +198,7 @@ mod tests {
             text: text(),
             summary: None,
             pool: text(),
+            incident: None,
         };
         state.events.push_back(event);
         for (newer, expected) in [(0, false), (EVENTS_MAX as u64 / 2, true)] {

@@ -121,6 +121,7 @@ impl Censor<'_> {
         for text in log.chain(&mut task.results).chain([&mut task.error, &mut task.wait_reason]) {
             *text = self.text(text, &task.vm_name);
         }
+        task.warning = self.text(&task.warning, &task.vm_name);
         task.subject = self.text(&task.subject, "");
         task.activity = self.text(&task.activity, "");
         if !self.scope.sees_nodes() {

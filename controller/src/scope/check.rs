@@ -41,6 +41,7 @@ pub(super) fn target(operation: &Operation) -> Option<Target> {
         "GetTask" | "WatchTask" | "AwaitTask" | "ExplainTask" | "CancelTask" => Target::Task,
         "ListVms" | "FindVms" | "ListTasks" | "ListEvents" | "GetOverview" => Target::Handler,
         "ListProtection" | "PlanVm" | "DefineVm" => Target::Handler,
+        "ListIncidents" | "GetIncident" => Target::Handler,
         "ListVolumes" | "ListNetworks" | "ListPools" | "GetPool" => Target::Handler,
         "CreateVm" | "ProvisionVm" | "CreateDisk" => Target::Handler,
         "ResizeVolume" | "RenameDisk" | "DeleteVolume" | "DownloadExport" => Target::Handler,

@@ -1,11 +1,9 @@
 //! Read-only RPCs that forecast and explain placement decisions.
 
-use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bellwether_core::TaskKind;
 use bellwether_core::members::voters::{Quorum, controller_on};
 use bellwether_core::placement::explain;
 use bellwether_core::placement::forecast::{
@@ -16,7 +14,6 @@ use bellwether_core::{Node, State, Vm};
 use bellwether_proto::v1;
 use bellwether_types::TaskId;
 use bellwether_types::{Arbiter, NodeId};
-use parking_lot::Mutex;
 
 use super::readiness;
 use crate::base::commit::refusal;
@@ -34,35 +31,6 @@ use crate::vms::rules::changed_rules;
 /// The time limit for readiness tests during a request. A client with several endpoints waits only a few seconds for
 /// each.
 const TESTS_MAX: Duration = Duration::from_secs(2);
-
-/// When the lost node of each failover was last heard of, by task.
-#[derive(Default)]
-pub struct LastContacts(Mutex<BTreeMap<u64, u64>>);
-
-impl LastContacts {
-    /// Notes them for the tasks from `first` on, before the nodes come back.
-    pub fn update(controller: &Controller, first: TaskId) {
-        let (state, mut found) = (controller.state(), Vec::new());
-        for (id, task) in state.tasks.range(first..).filter(|(_, it)| it.kind == TaskKind::Failover)
-        {
-            let lost = task.source.and_then(|id| state.nodes.get(&id)).filter(|it| !it.is_online());
-            let heard_at = lost.and_then(|node| {
-                let observed = controller.observed();
-                observed
-                    .nodes
-                    .get(&node.id)
-                    .map(|it| it.received_at)
-                    .or(observed.last_earlier_grant)
-            });
-            found.extend(heard_at.filter(|at| *at <= task.created_at).map(|at| (id.0, at)));
-        }
-        if !found.is_empty() {
-            let mut known = controller.part::<Self>().0.lock();
-            known.retain(|id, _| state.tasks.contains_key(&TaskId(*id)));
-            known.extend(found);
-        }
-    }
-}
 
 pub async fn what_if(
     controller: &Arc<Controller>,
@@ -215,7 +183,9 @@ pub async fn explain_task(
             seen_events(&requester.scope, &state, own)
         }
     };
-    let last_contact_ms = controller.part::<LastContacts>().0.lock().get(&id).copied().unwrap_or(0);
+    let failover = state.tasks.get(&TaskId(id));
+    let last_contact_ms =
+        failover.and_then(|it| state.incidents.last_contact_before(it.vm, it.id)).unwrap_or(0);
     Ok(v1::TaskExplanation { task, events, last_contact_ms })
 }
 

@@ -131,7 +131,7 @@ async fn metrics_charts_and_the_overview_follow_a_guest_across_a_migration() -> 
     ensure!(value(&after, "bellwether_vm_failover_ready", web) == Some(0.0), "{after}");
     // This check also drains the other node, which leaves the VM without a failover target.
     revision_follows_changes_only(&cluster, &rest, &token).await?;
-    let overview = attention(&rest, "VM web could not fail over").await?;
+    let overview = attention(&rest, "VM web would not fail over").await?;
     ensure!(overview["vms_failover_ready"] == 0 && overview["vms_wanted"] == 1, "{overview}");
     watch.check()?;
     drop(watch);

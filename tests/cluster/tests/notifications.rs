@@ -3,6 +3,7 @@
 
 use std::process::Command;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use bellwether_cluster_tests::{Cluster, Options, Server, tool, wait_for};
@@ -23,6 +24,8 @@ const WEBHOOK_PORT: u16 = 8443;
 /// A port at which connections are never answered.
 const SILENT_PORT: u16 = 8444;
 const MAIL_PORT: u16 = 2525;
+/// The longest time for which the first mail of an incident is held back.
+const SETTLE: Duration = Duration::from_secs(60);
 
 #[tokio::test]
 async fn with_servers_a_dead_node_is_reported_by_webhook_and_mail() -> Result<()> {
@@ -47,7 +50,7 @@ async fn with_servers_a_dead_node_is_reported_by_webhook_and_mail() -> Result<()
     cluster.node(victim).kill_agent();
     let alert = format!("{name} is unreachable");
     receiver.gets("/chat", &alert).await?;
-    wait_for("the mail", SOON, async || {
+    wait_for("the mail", SOON + SETTLE, async || {
         let log = std::fs::read_to_string(cluster.root().join("mail.log"))?;
         Ok((log.contains(&format!("Subject: [demo] warn: {alert}"))
             && log.contains("To: ops@example.com"))
@@ -85,6 +88,75 @@ async fn with_servers_a_dead_node_is_reported_by_webhook_and_mail() -> Result<()
     receiver.gets("/chat", &format!("controller node{leader} is unreachable")).await?;
     bell(&cluster, "notify remove flaky").await?;
     bell_fails(&cluster, "notify test flaky", "no notification target").await?;
+    cluster.finish()
+}
+
+#[tokio::test]
+async fn with_servers_a_dead_host_sends_one_mail_and_one_when_it_is_back() -> Result<()> {
+    let mut cluster = Cluster::start(Options::patient(3)).await?;
+    let ca = write_certificate(&cluster)?;
+    let receiver = Receiver::start(&cluster).await?;
+    let _mail_server = start_mail_server(&cluster).await?;
+    let watch = cluster.run(&cluster.guest("web")?).await?;
+    drop(watch);
+    let (key, url) = (
+        write(&cluster, "key", KEY)?,
+        format!("https://{}/chat", cluster.spare_address(WEBHOOK_PORT)),
+    );
+    let url = write(&cluster, "url", &url)?;
+    bell(
+        &cluster,
+        &format!("notify add-webhook chat --url-file {url} --secret-file {key} --ca-file {ca}"),
+    )
+    .await?;
+    let server = cluster.spare_address(MAIL_PORT);
+    let addresses = "--from lab@example.com --to ops@example.com";
+    bell(
+        &cluster,
+        &format!("notify add-mail mail --server smtp://{server} {addresses} --ca-file {ca}"),
+    )
+    .await?;
+    let log = cluster.root().join("mail.log");
+    let mails = async |count: usize| {
+        let subjects = async || {
+            let log = std::fs::read_to_string(&log)?;
+            let all = Vec::from_iter(
+                log.lines().filter_map(|it| it.strip_prefix("Subject: ")).map(str::to_owned),
+            );
+            Ok(Some(all).filter(|all| all.len() >= count))
+        };
+        wait_for("a mail", SOON + SETTLE, subjects).await
+    };
+
+    let lost = cluster.home_of("web").await?;
+    cluster.node(lost).power_off();
+    let opening = format!("[demo] error: node{lost} is down");
+    ensure!(mails(1).await? == [opening.clone()], "{:?}", mails(1).await?);
+    for text in [
+        "is unreachable; it may",
+        "failover of VM web",
+        "bring it back",
+        "is not ready to fail over",
+    ] {
+        receiver.gets("/chat", text).await?;
+    }
+    let events = receiver.events("/chat");
+    ensure!(events.iter().all(|it| it["incident"]["id"] == 1), "{events:?}");
+    let status = cluster.bell().text(&["status"]).await?;
+    let sentences = [
+        format!("node{lost} is down since"),
+        "VM web runs again on".into(),
+        "would end the quorum".into(),
+    ];
+    ensure!(sentences.iter().all(|it| status.contains(it)), "{status}");
+
+    cluster.node(lost).power_on()?;
+    let all = mails(2).await?;
+    ensure!(all == [opening, format!("[demo] over: node{lost} was down")], "{all:?}");
+    wait_for("the receipt", SOON, async || {
+        Ok((target(&cluster, "mail").await?["pending"] == 0).then_some(()))
+    })
+    .await?;
     cluster.finish()
 }
 

@@ -38,7 +38,7 @@ const EXPECTED: &[(&str, &str)] = &[
         "GetSession Logout ChangePassword BeginTotp ConfirmTotp ListRoles ListTokens CreateToken RevokeToken
         WatchCluster ListPools GetPool ListVms FindVms GetVm ListTasks GetTask WatchTask ExplainTask ListEvents
         AwaitTask CancelTask GetOverview ListProtection GetVmUsage ListNetworks ListVolumes GetVmSettings
-        PlanVm DefineVm",
+        PlanVm DefineVm ListIncidents GetIncident",
     ),
     (
         "viewer operator admin",

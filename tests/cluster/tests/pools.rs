@@ -98,7 +98,9 @@ async fn pages(viewer: &Rest) -> Result<()> {
 }
 
 async fn hidden(admin: &Bell, viewer: &Rest) -> Result<()> {
-    for path in ["all-vms", "events", "tasks?all=true", "networks", "pools", "overview"] {
+    for path in
+        ["all-vms", "events", "tasks?all=true", "networks", "pools", "overview", "incidents"]
+    {
         let reply = viewer.get(&format!("/api/v1/{path}")).await?;
         let leaks = ["payroll", "dmz", "\"other\""].iter().any(|it| reply.text.contains(it));
         ensure!(reply.status == 200 && !leaks, "{path}: {reply:?}");

@@ -40,6 +40,11 @@ export function EventTable({ events, size }: { events: ClusterEvent[]; size: num
         { title: 'Event', kind: 'text', cell: (event) => sentence(event.text) },
         { title: 'VM', cell: ({ vm }) => vm && <VmLink name={vm} /> },
         events.some(({ node }) => node) && { title: 'Node', cell: ({ node }) => node && <NodeLink name={node} /> },
+        events.some(({ incident }) => incident) && {
+          title: 'Incident',
+          kind: 'number',
+          cell: ({ incident }) => incident > 0 && <a href={`/incidents/${incident}`}>#{incident}</a>,
+        },
         { title: 'Task', kind: 'number', cell: ({ task }) => task > 0 && <a href={`/tasks/${task}`}>#{task}</a> },
       ]}
     />

@@ -51,9 +51,9 @@ export const OPERATIONS: Record<string, string> = {
   'recovery-plan': 'Recovery plan',
 };
 
-/** The API reports a cancelled task as failed. */
-export function taskOutcome({ outcome, cancelled }: Task): string {
-  return cancelled ? 'cancelled' : outcome;
+/** The API reports a cancelled task as failed, and one with a failed step as done. */
+export function taskOutcome({ outcome, cancelled, warning }: Task): string {
+  return cancelled ? 'cancelled' : warning ? 'warning' : outcome;
 }
 
 export function taskTitle({ kind, operation, vm_name, subject }: Task): string {

@@ -22,7 +22,9 @@ export function useTasks(filter: string[]) {
 }
 
 /** How far a task is, or how it ended, in a few words. */
-export function taskProgress({ outcome, error, step, operation, activity, measures, fence_proof }: Task): string {
+export function taskProgress(task: Task): string {
+  const { outcome, error, warning, step, operation, activity, measures, fence_proof } = task;
+  if (warning) return sentence(warning);
   if (outcome === 'failed') return quoted(error);
   if (outcome === 'running') {
     const copied = measures.disk_bytes ?? measures.precopy_bytes;

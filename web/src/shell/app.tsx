@@ -1,5 +1,6 @@
 import { useEffect, useErrorBoundary, useLayoutEffect, useRef, useState } from 'preact/hooks';
 import { quoted } from '../format';
+import { FollowHealth } from '../state/health';
 import { followChanges } from '../state/live';
 import { useQuery } from '../state/query';
 import { usePath } from '../state/router';
@@ -8,7 +9,8 @@ import { useStore } from '../state/store';
 import { dismissToast, toasts } from '../state/toasts';
 import { Button, Dialogs, ErrorNotice, Icon, Loading, Notice, Page } from '../ui';
 import { Gate, Login, OidcCallback } from '../views/login';
-import { Banner, FailoverBanner, Outage } from './banner';
+import { Banner, FailoverBanner, RequestOutage } from './banner';
+import { IncidentBanner } from './incident-banner';
 import { useShortcuts } from './palette';
 import { View } from './routes';
 import { Sidebar } from './sidebar';
@@ -28,7 +30,9 @@ export function App() {
 function Starting() {
   const { error } = useQuery(loadSession, [], { everyMs: SESSION_RETRY_MS });
   if (!error) return <Loading />;
-  return <Gate title="Bellwether">{error.outage ? <Outage code={error.code} /> : <ErrorNotice error={error} />}</Gate>;
+  return (
+    <Gate title="Bellwether">{error.outage ? <RequestOutage error={error} /> : <ErrorNotice error={error} />}</Gate>
+  );
 }
 
 function Console() {
@@ -62,11 +66,13 @@ function Console() {
       <div class="workspace">
         <Banner />
         <FailoverBanner />
+        <IncidentBanner />
         <main id="main" ref={main} tabIndex={-1}>
           <Guarded key={segments[0]} name={segments[0] ?? ''} />
         </main>
         {canAnywhere('vm.view') && <TaskPanel />}
       </div>
+      <FollowHealth />
       <Dialogs />
       <Toasts />
     </div>

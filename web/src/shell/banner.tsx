@@ -1,7 +1,9 @@
+import { useState } from 'preact/hooks';
 import { api, ok } from '../api/client';
+import type { ApiError } from '../api/error';
 import type { Schema } from '../api/types';
 import { dateTime, plural, words } from '../format';
-import { connection } from '../state/live';
+import { connection, outage, type Connection } from '../state/live';
 import { useQuery } from '../state/query';
 import { savedStore } from '../state/saved';
 import { can, session } from '../state/session';
@@ -14,9 +16,12 @@ const consoles = savedStore('consoles', '');
 session.subscribe(() => consoles.set(session.get()?.web_urls.join(' ') ?? consoles.get()));
 
 /** Says why the cluster does not answer, and where else to try. */
-export function Outage({ code }: { code: string }) {
+function Outage({ state }: { state: Connection }) {
   const others = words(useStore(consoles)).filter((url) => url.startsWith('https://') && url !== location.origin);
-  const noQuorum = code === 'no_quorum';
+  if (state === 'electing') {
+    return <Notice title="The controllers are electing a leader">This takes a few seconds.</Notice>;
+  }
+  const noQuorum = state === 'no_quorum';
   return (
     <Notice tone="error" title={noQuorum ? 'The cluster has no quorum' : 'This controller is unreachable'}>
       {noQuorum
@@ -32,12 +37,18 @@ export function Outage({ code }: { code: string }) {
   );
 }
 
+/** For a page without the stream of changes, whose request fails. It renders again with each failure. */
+export function RequestOutage({ error }: { error: ApiError }) {
+  const [since] = useState(() => performance.now());
+  return <Outage state={outage(error.code, performance.now() - since)} />;
+}
+
 export function Banner() {
   const state = useStore(connection);
   if (state === 'live' || state === 'connecting') return null;
   return (
     <section class="banner" aria-label="Connection">
-      <Outage code={state} />
+      <Outage state={state} />
     </section>
   );
 }

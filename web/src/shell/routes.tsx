@@ -31,6 +31,7 @@ export const ROUTES: Route[] = [
   { name: 'backups', label: 'Backups', icon: 'backup', group: 'Protection', allowed: needs('backup.view'), view: { load: () => import('../views/backups') } },
   { name: 'sites', label: 'Sites', icon: 'site', group: 'Protection', allowed: needs('dr.view'), view: { load: () => import('../views/sites') } },
   { name: 'plans', label: 'Recovery plans', icon: 'plan', group: 'Protection', allowed: needs('dr.view'), view: { load: () => import('../views/plans') } },
+  { name: 'incidents', label: 'Incidents', icon: 'warn', group: 'Activity', allowed: seesVms, view: { load: () => import('../views/incidents') } },
   { name: 'tasks', label: 'Tasks', icon: 'task', group: 'Activity', allowed: seesVms, view: { load: () => import('../views/tasks') } },
   { name: 'events', label: 'Events', icon: 'event', group: 'Activity', allowed: seesVms, view: { load: () => import('../views/events') } },
   { name: 'cluster', label: 'Cluster', icon: 'shield', group: 'Administration', allowed: needs('cluster.view'), view: { load: () => import('../views/cluster') } },

@@ -1,4 +1,5 @@
 import { api } from '../api/client';
+import { overview } from '../state/health';
 import { connection } from '../state/live';
 import { navigate } from '../state/router';
 import { theme } from '../state/saved';
@@ -11,7 +12,8 @@ import { ROUTES } from './routes';
 
 const CONNECTIONS = {
   connecting: ['neutral', 'Connecting'],
-  live: ['ok', 'Live'],
+  live: ['neutral', 'Connected'],
+  electing: ['warn', 'Electing a leader'],
   no_quorum: ['error', 'No quorum'],
   unreachable: ['error', 'Unreachable'],
 } as const;
@@ -23,7 +25,6 @@ async function logOut() {
 }
 
 export function Sidebar({ current, onToggle }: { current: string; onToggle: () => void }) {
-  const [tone, state] = CONNECTIONS[useStore(connection)];
   const routes = ROUTES.filter((route) => route.group !== undefined && route.allowed());
   return (
     <header class="sidebar">
@@ -31,9 +32,7 @@ export function Sidebar({ current, onToggle }: { current: string; onToggle: () =
         <img src="/icon.svg" alt="Bellwether" width={28} height={28} />
         <div>
           <strong>{session.get()?.cluster}</strong>
-          <small>
-            <span class={`dot tone-${tone}`} /> {state}
-          </small>
+          <Health />
         </div>
         <Button kind="quiet" icon="menu" label="Navigation" onClick={onToggle} />
       </div>
@@ -58,6 +57,19 @@ export function Sidebar({ current, onToggle }: { current: string; onToggle: () =
         <Button kind="quiet" icon="logout" label="Log out" onClick={() => act(logOut)} />
       </div>
     </header>
+  );
+}
+
+/** The cluster's health, or else why it is not known. */
+function Health() {
+  const state = useStore(connection);
+  const { data } = useStore(overview);
+  const [tone, text] = state === 'live' && data ? [data.health, data.headline] : CONNECTIONS[state];
+  return (
+    <small class={`health ${state}`} title={text}>
+      <span class={`dot tone-${tone}`} />
+      {text}
+    </small>
   );
 }
 

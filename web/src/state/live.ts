@@ -7,8 +7,10 @@ const RETRY_MS = 1000;
 /** The controller sends a message at least every five seconds. */
 const SILENCE_MS = 12_000;
 const EVENTS_KEPT = 200;
+/** An election is over well within this time. Until then, a missing leader does not mean a lost quorum. */
+const ELECTION_MS = 12_000;
 
-export type Connection = 'connecting' | 'live' | 'no_quorum' | 'unreachable';
+export type Connection = 'connecting' | 'live' | 'electing' | 'no_quorum' | 'unreachable';
 
 export const connection = createStore<Connection>('connecting');
 /** The running tasks and the latest finished ones, the newest first. */
@@ -30,19 +32,25 @@ export function refresh(): void {
   changes.set(changes.get() + 1);
 }
 
+/** What an error's code says about a cluster that has not answered for `silentMs`. */
+export function outage(code: string, silentMs: number): Connection {
+  if (!['no_quorum', 'unavailable', 'outcome_unknown'].includes(code)) return 'unreachable';
+  return silentMs < ELECTION_MS ? 'electing' : 'no_quorum';
+}
+
 /** Follows the cluster's changes, and reconnects, until `stop` is aborted. */
 export async function followChanges(stop: AbortSignal): Promise<void> {
   connection.set('connecting');
   recentEvents.set([]);
   recentTasks.set({ tasks: [], running: 0 });
-  let failures = 0;
+  let lostAt: number | undefined;
   while (!stop.aborted) {
     try {
-      await followOnce(stop, () => (failures = 0));
+      await followOnce(stop, () => (lostAt = undefined));
     } catch (error) {
-      const { code } = toApiError(error);
       // One failure is normal when the leader changes.
-      if (++failures > 1) connection.set(code === 'no_quorum' || code === 'unavailable' ? 'no_quorum' : 'unreachable');
+      if (lostAt !== undefined) connection.set(outage(toApiError(error).code, performance.now() - lostAt));
+      lostAt ??= performance.now();
     }
     await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
   }

@@ -25,6 +25,7 @@ const CONTROLLER: Program = Program {
         "config",
         "scope",
         "tasks",
+        "incidents",
         "storage",
         "network",
         "vms",

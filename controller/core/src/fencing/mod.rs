@@ -1,5 +1,6 @@
 //! The proofs that a lost runner can no longer write, and the suspension of failover.
 
+mod confirmation;
 pub mod eviction;
 pub mod gate;
 pub mod ha;

@@ -23,7 +23,7 @@ use crate::state::{Liveness, Node, State};
 
 /// How long a node's storage heartbeat must fail before the node counts as without storage. A node that is cut off from
 /// the controllers waits equally long before it hands its VMs over.
-const LOST_MS: u64 = 30_000;
+pub(crate) const LOST_MS: u64 = 30_000;
 /// A node whose last heartbeat is younger than this has regained access to the storage.
 const RECOVERED_AGE_MS: u64 = 5_000;
 /// A heartbeat that has not advanced for this long has stopped. Nodes write one each second.

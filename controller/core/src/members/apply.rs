@@ -7,8 +7,9 @@ use bellwether_types::{BootId, FenceProof, MemberRole, NodeId, Ports, VmId};
 use super::JoinAttempt;
 use crate::apply::{Applied, EventSubject};
 use crate::command::{Outcome, Redemption, Registration, Rejection, RejectionKind};
-use crate::fencing::storage_access::AccessUpdate;
+use crate::fencing::storage_access::{AccessUpdate, LOST_MS};
 use crate::fencing::watchdog::{self, NodeWatchdog};
+use crate::incidents::{IncidentCause, Loss};
 use crate::placement::topology::positions;
 use crate::state::{Cluster, Level, Liveness, Member, Node, State, Token, TokenUse};
 use crate::version::{BY_ID, DIRECTORY_ACCOUNTS, FACTS};
@@ -337,6 +338,7 @@ impl State {
             }
             (_, None) => Some("registered"),
         };
+        let is_unnoticed_reboot = known.is_some() && node.is_online();
         node.liveness = Liveness::Online;
         node.boot_id = Some(new.boot_id);
         node.address = new.address;
@@ -346,13 +348,22 @@ impl State {
         node.version = new.version;
         let name = node.name.clone();
         self.forget_beats(new.node);
+        if is_unnoticed_reboot && self.vms_of(new.node).next().is_some() {
+            self.lose_node(at, new.node, Loss { cause: IncidentCause::Reboot, last_contact: None });
+        }
         if let Some(text) = text {
             self.event(at, Level::Info, EventSubject::node(&name), format!("{name} {text}"));
         }
         Ok(Outcome::Done)
     }
 
-    pub(crate) fn node_unknown(&mut self, at: u64, id: NodeId, boot_id: BootId) -> Applied {
+    pub(crate) fn node_unknown(
+        &mut self,
+        at: u64,
+        id: NodeId,
+        boot_id: BootId,
+        last_contact: Option<u64>,
+    ) -> Applied {
         let Some(node) = self.nodes.get_mut(&id) else {
             return Ok(Outcome::Unchanged);
         };
@@ -361,6 +372,7 @@ impl State {
         }
         node.liveness = Liveness::Unknown { since: at };
         let name = node.name.clone();
+        self.lose_node(at, id, Loss { cause: IncidentCause::Unreachable, last_contact });
         if self.is_being_maintained(id) {
             let text = format!("{name} is down for maintenance");
             self.event(at, Level::Info, EventSubject::node(&name), text);
@@ -458,6 +470,10 @@ impl State {
             return Ok(Outcome::Unchanged);
         };
         let name = node.name.clone();
+        if is_loss {
+            let last_contact = Some(at.saturating_sub(LOST_MS));
+            self.lose_node(at, id, Loss { cause: IncidentCause::Storage, last_contact });
+        }
         if is_loss && self.fencing_suspended(at) {
             text.push_str(" once failover is no longer suspended");
         }

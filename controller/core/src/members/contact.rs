@@ -249,7 +249,7 @@ mod tests {
     fn report_is_recorded_before_the_node_is_committed_as_online() {
         let mut model = Model::new(1);
         let boot_id = model.hosts[&NODE].boot;
-        model.apply(Change::NodeUnknown { node: NODE, boot_id });
+        model.apply(Change::NodeUnknown { node: NODE, boot_id, last_contact: None });
         let mut contact = Contact::renewal(NODE, boot_id, model.now + 1, vec![]);
         contact.confirmed(4);
         assert!(matches!(contact.next(&model.state, &mut model.observed, 5), Next::Note { .. }));

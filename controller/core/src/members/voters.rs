@@ -34,6 +34,11 @@ impl Quorum {
     pub const fn is_kept(self) -> bool {
         self.left * 2 > self.voters
     }
+
+    /// Whether it would be kept without one more voter.
+    pub const fn survives_a_loss(self) -> bool {
+        Self { left: self.left.saturating_sub(1), voters: self.voters }.is_kept()
+    }
 }
 
 /// The controller on a node's host, matched by name or else by address.

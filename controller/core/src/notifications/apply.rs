@@ -21,7 +21,7 @@ impl State {
                 self.notifications.targets.remove(&name);
                 self.done(at, format!("notification target {name} was removed"))
             }
-            NotificationChange::Delivered { name, cursor, dropped } => {
+            NotificationChange::Delivered { name, cursor, dropped, told } => {
                 let Some(Target { delivery, .. }) = self.notifications.targets.get_mut(&name)
                 else {
                     return Ok(Outcome::Unchanged);
@@ -30,6 +30,7 @@ impl State {
                 delivery.dropped_reported =
                     delivery.dropped_reported.max(dropped).min(delivery.dropped);
                 (delivery.sent_at, delivery.error) = (at, None);
+                delivery.told = told;
                 Ok(Outcome::Done)
             }
             NotificationChange::Failed { name, error } => {
@@ -60,7 +61,8 @@ impl State {
             ),
             _ => return Outcome::Unchanged,
         };
-        self.event(at, level, EventSubject::default(), text);
+        let incident = self.incident_of_controller(at, id, !is_reachable);
+        self.event(at, level, EventSubject::incident(incident), text);
         Outcome::Done
     }
 
@@ -101,10 +103,10 @@ impl State {
     /// Removes the oldest event from the log, and counts it as dropped for each target that had not received it yet.
     pub(crate) fn drop_oldest_event(&mut self) {
         let Some(event) = self.events.pop_front() else { return };
-        for Target { settings, delivery } in self.notifications.targets.values_mut() {
-            if event.seq > delivery.cursor && settings.filter.matches(&event) {
-                delivery.dropped += 1;
-            }
+        let is_missed = |it: &Target| event.seq > it.delivery.cursor && it.wants(self, &event);
+        let missed = Vec::from_iter(self.notifications.targets.values().map(is_missed));
+        for (target, is_missed) in self.notifications.targets.values_mut().zip(missed) {
+            target.delivery.dropped += u64::from(is_missed);
         }
     }
 }
@@ -151,6 +153,7 @@ mod tests {
             name: NAME.into(),
             cursor: state.next_event - 1,
             dropped,
+            told: [].into(),
         };
         state.change_notifications(2, change).unwrap();
     }

@@ -11,6 +11,7 @@
 //! the settings mean the same as in `proto/proto/monitor.proto`.
 
 pub(crate) mod apply;
+pub mod mail;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -96,6 +97,8 @@ pub struct Delivery {
     pub error: Option<String>,
     /// When a failure last raised an event.
     pub warned_at: Option<u64>,
+    /// The incidents of which a mail has told, and whose end is still to be mailed.
+    pub told: BTreeSet<u64>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -114,6 +117,8 @@ pub enum NotificationChange {
         name: String,
         cursor: u64,
         dropped: u64,
+        /// Replaces [`Delivery::told`].
+        told: BTreeSet<u64>,
     },
     Failed {
         name: String,
@@ -161,7 +166,11 @@ impl Target {
     /// The events that are still to be delivered to this target, the oldest first.
     pub fn waiting<'a>(&'a self, state: &'a State) -> impl Iterator<Item = &'a Event> {
         let first = state.events.partition_point(|event| event.seq <= self.delivery.cursor);
-        state.events.range(first..).filter(move |event| self.settings.filter.matches(event))
+        state.events.range(first..).filter(move |event| self.wants(state, event))
+    }
+
+    fn wants(&self, state: &State, event: &Event) -> bool {
+        self.settings.filter.matches(event) && !self.defers(state, event)
     }
 }
 
@@ -229,6 +238,19 @@ impl EventFilter {
             && is_about()
             && (self.text.is_empty()
                 || event.text.to_lowercase().contains(&self.text.to_lowercase()))
+    }
+
+    /// Whether the filter selects all events of a VM that pass its level and its text.
+    pub fn covers(&self, vm: &crate::incidents::AffectedVm) -> bool {
+        !self.is_about_vms()
+            || self.vm_ids.contains(&vm.id)
+            || self.vms.contains(&vm.name)
+            || self.pools.contains(&vm.pool)
+    }
+
+    /// Whether the filter names VMs or pools.
+    fn is_about_vms(&self) -> bool {
+        !(self.vm_ids.is_empty() && self.vms.is_empty() && self.pools.is_empty())
     }
 
     fn lists(&self) -> [(&'static str, &Vec<String>); 3] {

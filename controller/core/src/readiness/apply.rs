@@ -14,6 +14,13 @@ use crate::text::list_some;
 const SINGLE_EVENTS_MAX: usize = 10;
 const NAMED_MAX: usize = 3;
 
+/// A VM whose protection has changed. `cause` may be empty.
+struct Announced {
+    vm: VmId,
+    cause: String,
+    incident: Option<u64>,
+}
+
 impl State {
     pub(crate) fn change_readiness(&mut self, at: u64, change: ReadinessChange) -> Outcome {
         match change {
@@ -29,16 +36,26 @@ impl State {
         }
     }
 
-    fn announce_lost(&mut self, at: u64, protection: Protection, mut lost: Vec<(VmId, String)>) {
-        lost.retain(|(vm, _)| self.readiness.announced.insert((*vm, protection)));
+    fn announce_lost(&mut self, at: u64, protection: Protection, lost: Vec<(VmId, String)>) {
+        let mut news = Vec::new();
+        for (vm, cause) in lost {
+            let incident = self.expose(vm, protection);
+            if self.readiness.announced.insert((vm, protection)) {
+                news.push(Announced { vm, cause, incident });
+            }
+        }
         let one = format!("is not ready to {}", protection.action());
         let many = format!("are not ready to {}; `bell protection` says why", protection.action());
-        self.announce_vms(at, Level::Warn, lost, &one, &many);
+        self.announce_vms(at, Level::Warn, news, &one, &many);
     }
 
-    fn announce_regained(&mut self, at: u64, protection: Protection, mut regained: Vec<VmId>) {
-        regained.retain(|vm| self.readiness.announced.remove(&(*vm, protection)));
-        let vms = regained.into_iter().map(|vm| (vm, String::new())).collect();
+    fn announce_regained(&mut self, at: u64, protection: Protection, regained: Vec<VmId>) {
+        let mut vms = Vec::new();
+        for vm in regained {
+            if self.readiness.announced.remove(&(vm, protection)) {
+                vms.push(Announced { vm, cause: String::new(), incident: None });
+            }
+        }
         let ready = format!("ready to {} again", protection.action());
         self.announce_vms(at, Level::Info, vms, &format!("is {ready}"), &format!("are {ready}"));
     }
@@ -67,28 +84,20 @@ impl State {
     }
 
     /// Raises one event for each VM, or one event per pool if many of the pool's VMs are affected. `one` and `many` are
-    /// the text after the VM names, in the singular and the plural. The string paired with each VM is the cause, or
-    /// empty.
-    fn announce_vms(
-        &mut self,
-        at: u64,
-        level: Level,
-        vms: Vec<(VmId, String)>,
-        one: &str,
-        many: &str,
-    ) {
-        let mut pools = BTreeMap::<String, Vec<_>>::new();
-        for (id, text) in vms {
+    /// the text after the VM names, in the singular and the plural.
+    fn announce_vms(&mut self, at: u64, level: Level, vms: Vec<Announced>, one: &str, many: &str) {
+        let mut pools = BTreeMap::<_, Vec<_>>::new();
+        for Announced { vm: id, cause, incident } in vms {
             let Some(vm) = self.vms.get(&id) else { continue };
-            pools.entry(vm.profile.pool.clone()).or_default().push((id, text));
+            pools.entry((vm.profile.pool.clone(), incident)).or_default().push((id, cause));
         }
-        for (pool, vms) in pools {
+        for ((pool, incident), vms) in pools {
             if vms.len() <= SINGLE_EVENTS_MAX {
                 for (vm, cause) in vms {
                     self.event(
                         at,
                         level,
-                        EventSubject::vm(vm),
+                        EventSubject { incident, ..EventSubject::vm(vm) },
                         format!("VM {} {one}", self.vm_name(vm)),
                     );
                     if !cause.is_empty()
@@ -102,7 +111,7 @@ impl State {
             }
             let names = vms.iter().take(NAMED_MAX).map(|(vm, _)| self.vm_name(*vm));
             let text = format!("the VMs {} {many}", list_some(names, vms.len(), ", "));
-            self.event(at, level, EventSubject::default(), text);
+            self.event(at, level, EventSubject::incident(incident), text);
             if let Some(event) = self.events.back_mut() {
                 event.pool = pool;
             }

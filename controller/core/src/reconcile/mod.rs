@@ -40,7 +40,7 @@ pub fn plan(
     let mut changes: Vec<Change> = state
         .nodes
         .values()
-        .filter_map(|n| silence(observed, timing, leading_since, now, n))
+        .filter_map(|n| silence(state, observed, timing, leading_since, now, n))
         .collect();
     changes.extend(state.nodes.values().filter_map(|node| served(state, node, now)));
     changes.extend(crate::fencing::ha::expiries(state, now));
@@ -121,11 +121,12 @@ pub fn is_silent(
     node: NodeId,
 ) -> bool {
     let node = state.nodes.get(&node);
-    node.is_some_and(|node| silence(observed, timing, leading_since, now, node).is_some())
+    node.is_some_and(|node| silence(state, observed, timing, leading_since, now, node).is_some())
 }
 
 /// The command that marks a node as unknown if it has been silent for too long. Silence never proves that it is dead.
 fn silence(
+    state: &State,
     observed: &Observed,
     timing: &Timing,
     leading_since: u64,
@@ -147,7 +148,9 @@ fn silence(
     if !silent {
         return None;
     }
-    Some(Change::NodeUnknown { node: node.id, boot_id })
+    let last_contact =
+        observed.last_contact(node.id).filter(|_| state.version >= crate::version::INCIDENTS);
+    Some(Change::NodeUnknown { node: node.id, boot_id, last_contact })
 }
 
 /// The task that a VM needs, if any. The VM must have no task that would block a new one.

@@ -348,6 +348,7 @@ impl Transition<'_> {
             {
                 let release = Step::Release(runner.clone());
                 self.say("the guest did not shut down in time, and is powered off");
+                self.warn("the guest did not shut down in time, and was powered off");
                 Next::Step(release)
             }
             (StepEvent::TimedOut, _) => Next::Failed(format!(
@@ -417,10 +418,17 @@ impl Transition<'_> {
     /// Whether a VM whose runner is gone is to run again.
     pub(crate) fn comes_back(&mut self) -> bool {
         self.vm.quick_reboots = 0;
-        self.vm.desired == Desired::Running
-            && self.vm.spec.restart == RestartPolicy::Restart
+        if self.vm.desired != Desired::Running {
+            return false;
+        }
+        let comes_back = self.vm.spec.restart == RestartPolicy::Restart
             && !self.state.is_halted_by_recovery(&self.vm)
-            && may_restart(self.at, &mut self.vm)
+            && may_restart(self.at, &mut self.vm);
+        if !comes_back {
+            let why = self.vm.halted.as_deref().unwrap_or("its restart policy is `never`");
+            self.warn(format!("the VM did not restart: {why}"));
+        }
+        comes_back
     }
 }
 

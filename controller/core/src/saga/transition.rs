@@ -51,6 +51,13 @@ impl Transition<'_> {
         self.task.say(self.at, text);
     }
 
+    /// Records a failed step that does not make the task fail.
+    pub fn warn(&mut self, text: impl Into<String>) {
+        if self.state.version >= crate::version::INCIDENTS {
+            self.task.warning = text.into();
+        }
+    }
+
     /// Adds a line that records a fence proof.
     pub fn say_proof(&mut self, text: impl std::fmt::Display) {
         self.say(format!("{}{text}", crate::legacy::PROOF));

@@ -124,6 +124,7 @@ impl State {
         };
         let Some(vm) = self.vms.get_mut(&id).filter(applies) else { return Outcome::Unchanged };
         let name = &vm.spec.name;
+        let lost_node = vm.standby.as_ref().map(|it| it.vmm.node);
         let (text, failures) = match vm.standby.take() {
             Some(_) if is_planned => {
                 (Some(format!("the fault tolerance of VM {name} is suspended: {why}")), 0)
@@ -138,7 +139,10 @@ impl State {
         vm.note_unprotected(at, why, failures, lost.is_none());
         if let Some(text) = text {
             let level = if is_planned { Level::Info } else { Level::Warn };
-            self.event(at, level, EventSubject::vm(id), text);
+            let incident =
+                lost_node.and_then(|node| self.incidents.open().find(|it| it.node == Some(node)));
+            let about = EventSubject { incident: incident.map(|it| it.id), ..EventSubject::vm(id) };
+            self.event(at, level, about, text);
         }
         Outcome::Done
     }

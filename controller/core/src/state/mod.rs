@@ -25,6 +25,7 @@ use crate::fencing::eviction::CephClient;
 use crate::fencing::ha::Ha;
 use crate::fencing::storage_access::StorageAccess;
 use crate::fencing::watchdog::NodeWatchdog;
+use crate::incidents::Incidents;
 use crate::maintenance::rolling::Maintenance;
 use crate::maintenance::shutdown::Shutdown;
 use crate::members::rotation::Authorities;
@@ -97,6 +98,7 @@ pub struct State {
     pub ha: Ha,
     pub recovery: Recovery,
     pub readiness: Readiness,
+    pub incidents: Incidents,
     /// Derived from the other fields when the state is loaded, and updated by every command.
     pub index: Index,
 }
@@ -137,6 +139,7 @@ impl Default for State {
             ha: Ha::default(),
             recovery: Recovery::default(),
             readiness: Readiness::default(),
+            incidents: Incidents::default(),
             index: Index::default(),
         }
     }
@@ -544,6 +547,7 @@ pub struct Event {
     pub summary: Option<String>,
     /// The pool that the event's VM or disk was in; empty for none.
     pub pool: String,
+    pub incident: Option<u64>,
 }
 
 impl State {

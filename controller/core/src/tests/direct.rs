@@ -55,7 +55,7 @@ impl Sealing {
 
     fn lose(&mut self, node: NodeId) {
         let boot_id = self.model.state.nodes[&node].boot_id.unwrap();
-        self.model.apply(Change::NodeUnknown { node, boot_id });
+        self.model.apply(Change::NodeUnknown { node, boot_id, last_contact: None });
     }
 
     fn is_claimed_back(&self) -> bool {

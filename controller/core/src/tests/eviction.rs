@@ -36,7 +36,7 @@ fn commit(model: &mut Model, changes: Vec<Change>) {
 
 fn lose(model: &mut Model, node: u64) {
     let boot_id = model.state.nodes[&NodeId(node)].boot_id.unwrap();
-    model.apply(Change::NodeUnknown { node: NodeId(node), boot_id });
+    model.apply(Change::NodeUnknown { node: NodeId(node), boot_id, last_contact: None });
 }
 
 fn begin(model: &mut Model) -> Vec<Eviction> {

@@ -86,7 +86,7 @@ fn lose_destination(model: &mut Model, vm: VmId, is_adopted: bool) -> (TaskId, N
     }
     let node = model.state.vms[&vm].runs_on().unwrap();
     connect(model, node, false);
-    model.apply(Change::NodeUnknown { node, boot_id: model.hosts[&node].boot });
+    model.apply(Change::NodeUnknown { node, boot_id: model.hosts[&node].boot, last_contact: None });
     (task, node)
 }
 
@@ -185,7 +185,7 @@ fn a_ceph_client_is_spared_while_all_vms_of_its_node_are_suspended() {
     let boot_id = model.hosts[&node].boot;
     model.apply(Change::Ceph(CephChange::Mounted(CephClient { node, boot_id, fsid, id: 7 })));
     suspend(&mut model, Some(vm), MINUTE_MS);
-    model.apply(Change::NodeUnknown { node, boot_id });
+    model.apply(Change::NodeUnknown { node, boot_id, last_contact: None });
     let mut due = |now| model.observed.evictions.begin(&model.state, &Timing::default(), now).len();
     assert_eq!((due(model.now), due(model.now + MINUTE_MS)), (0, 1));
 }

@@ -102,7 +102,11 @@ fn hardware_changes_apply_at_once_to_a_vm_that_waits_for_a_node() {
     assert_eq!(model.running(vm).len(), 1);
 }
 
-fn reconfigure_now(model: &mut Model, vm: VmId, hardware: Vec<HardwareChange>) -> Outcome {
+pub(super) fn reconfigure_now(
+    model: &mut Model,
+    vm: VmId,
+    hardware: Vec<HardwareChange>,
+) -> Outcome {
     let request = TaskRequest { vm, kind: TaskKind::Plug, node: None, by: "admin".into() };
     let (name, patch) = (None, VmPatch::default());
     model.apply(Change::ReconfigureNow { request, name, patch, hardware })

@@ -230,7 +230,7 @@ fn a_lost_host_counts_before_the_next_round() {
         |it: &Cluster| format!("{:?}", it.model.state.check_default_movable("/new".as_ref()));
     assert!(refusal(&it).contains("is not stopped"));
     let boot_id = it.model.state.nodes[&NODES[2]].boot_id.unwrap();
-    it.model.apply(Change::NodeUnknown { node: NODES[2], boot_id });
+    it.model.apply(Change::NodeUnknown { node: NODES[2], boot_id, last_contact: None });
     assert_eq!(
         (it.health().condition, it.health().tolerates_host_loss()),
         (CephCondition::Degraded, false)

@@ -20,6 +20,7 @@ mod fence;
 mod forecast;
 mod ha;
 mod hardware;
+mod incidents;
 mod maintain;
 mod managed_ceph;
 pub mod model;

@@ -135,7 +135,7 @@ fn a_task_stops_waiting_for_the_reply_of_a_lost_node() {
     let behind = Task { step_no: task.step_no + 1, ..task.clone() };
     assert!(!is_overtaken(&model, &task));
     let boot_id = model.state.nodes[&node].boot_id.unwrap();
-    model.apply(Change::NodeUnknown { node, boot_id });
+    model.apply(Change::NodeUnknown { node, boot_id, last_contact: None });
     assert!(is_overtaken(&model, &task));
     assert!(!is_overtaken(&model, &behind), "its step has yet to be committed");
     model.step(task.id, Delivery::Done);
@@ -149,13 +149,13 @@ fn a_task_stops_waiting_for_the_reply_of_a_lost_node() {
 fn a_takeover_is_abandoned_at_once_if_its_new_node_is_lost() {
     let (mut model, vm, node) = running();
     let boot_id = model.state.nodes[&node].boot_id.unwrap();
-    model.apply(Change::NodeUnknown { node, boot_id });
+    model.apply(Change::NodeUnknown { node, boot_id, last_contact: None });
     model.plan();
     until(&mut model, vm, "take-over");
     let task = model.state.vms[&vm].task.unwrap();
     let attempt = model.state.tasks[&task].step.attempt().unwrap();
     let boot_id = model.state.nodes[&attempt.node].boot_id.unwrap();
-    model.apply(Change::NodeUnknown { node: attempt.node, boot_id });
+    model.apply(Change::NodeUnknown { node: attempt.node, boot_id, last_contact: None });
     model.step(task, Delivery::Done);
     let current = model.state.tasks[&task].clone();
     assert!(matches!(current.step, Step::Abandon { .. }), "{:?}", current.step);

@@ -104,7 +104,7 @@ fn a_load_gets_time_to_read_all_memory_unless_the_source_can_resume() {
     assert_eq!(allowed_ms(&model), 0, "the source holds the guest");
 
     let boot_id = model.state.nodes[&node].boot_id.unwrap();
-    model.apply(Change::NodeUnknown { node, boot_id });
+    model.apply(Change::NodeUnknown { node, boot_id, last_contact: None });
     assert_eq!(allowed_ms(&model), 10 * model.state.vms[&vm].spec.memory_mib);
 }
 
@@ -354,7 +354,7 @@ fn a_guest_whose_destination_is_lost_before_it_ran_resumes_with_its_memory() {
 fn a_guest_keeps_its_memory_if_its_destination_returns_before_the_takeover() {
     let (mut model, vm, to, memory) = lost_before_it_ran();
     let boot_id = model.state.nodes[&to].boot_id.unwrap();
-    model.apply(Change::NodeUnknown { node: to, boot_id });
+    model.apply(Change::NodeUnknown { node: to, boot_id, last_contact: None });
     model.step(model.state.vms[&vm].task.unwrap(), Delivery::Done);
     assert!(matches!(model.place(vm), Place::Revoked(_)));
     cut(&mut model, to, false);
@@ -511,7 +511,7 @@ fn waits_sealed() -> (Model, VmId, NodeId, u64) {
     model.begin(vm, TaskKind::Migrate);
     until(&mut model, vm, "resume");
     let boot_id = model.hosts[&node].boot;
-    model.apply(Change::NodeUnknown { node, boot_id });
+    model.apply(Change::NodeUnknown { node, boot_id, last_contact: None });
     refused_until(&mut model, vm, "choose");
     assert!(matches!(model.place(vm), Place::Sealed { sealer: Some(_), .. }));
     (model, vm, node, memory)

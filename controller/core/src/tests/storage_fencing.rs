@@ -30,7 +30,7 @@ fn terms_of(model: &Model, vm: VmId) -> Terms {
 
 fn revoke(model: &mut Model, node: NodeId) {
     let boot_id = model.hosts[&node].boot;
-    model.apply(Change::NodeUnknown { node, boot_id });
+    model.apply(Change::NodeUnknown { node, boot_id, last_contact: None });
     model.plan();
 }
 
@@ -136,7 +136,7 @@ fn the_source_of_a_sealed_vm_may_be_shut_out_only_once_its_node_is_unknown() {
         assert!(model.step(id, Delivery::Done));
     }
     assert!(!terms_of(&model, vm).may_shut_out);
-    model.apply(Change::NodeUnknown { node, boot_id: model.hosts[&node].boot });
+    model.apply(Change::NodeUnknown { node, boot_id: model.hosts[&node].boot, last_contact: None });
     assert!(terms_of(&model, vm).may_shut_out);
 }
 

@@ -432,9 +432,13 @@ impl State {
             via,
             exit: None,
             results: Vec::new(),
+            warning: String::new(),
         };
         task.say(at, &text);
         self.tasks.insert(id, task);
+        if request.kind == TaskKind::Failover {
+            self.note_failover(request.vm, source, id);
+        }
         let is_failover =
             request.kind == TaskKind::Failover && self.version >= crate::version::ACCESS;
         let level = if is_failover { Level::Warn } else { Level::Info };

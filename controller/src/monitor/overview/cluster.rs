@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use bellwether_core::incidents::Incident;
 use bellwether_core::maintenance::shutdown::ShutdownPhase;
 use bellwether_core::members::voters::Quorum;
 use bellwether_core::state::Level::{Error, Info, Warn};
@@ -11,7 +12,7 @@ use bellwether_proto::v1::Attention;
 use bellwether_types::size;
 use bellwether_types::text::shorten;
 
-use super::{item, offering};
+use super::{incidents, item, offering};
 use crate::base::controller::Controller;
 use crate::monitor::Usage;
 
@@ -26,13 +27,18 @@ pub fn controllers(controller: &Arc<Controller>) -> Vec<Attention> {
             "Check the host and its bellwether-controller service. If it is permanently gone, run `bell cluster \
              remove-controller {name}`."
         );
-        offering("remove-controller", item(Warn, "cluster", name, format!("Controller {name} does not answer."), remedy))
+        let text = format!("Controller {name} does not answer.");
+        Attention { incident: incidents::of_host(&state, name), ..item(Warn, "cluster", name, text, remedy) }
     });
-    tolerance(voters.without(&<_>::default())).into_iter().chain(silent).collect()
+    let silent = Vec::from_iter(silent);
+    let incident = silent.iter().map(|it| it.incident).max().unwrap_or(0);
+    let tolerance =
+        tolerance(voters.without(&<_>::default())).map(|it| Attention { incident, ..it });
+    tolerance.into_iter().chain(silent).collect()
 }
 
 fn tolerance(Quorum { left, voters }: Quorum) -> Option<Attention> {
-    if voters == 0 || (Quorum { left: left.saturating_sub(1), voters }).is_kept() {
+    if voters == 0 || (Quorum { left, voters }).survives_a_loss() {
         return None;
     }
     let (level, remedy) = if left < voters {
@@ -42,7 +48,7 @@ fn tolerance(Quorum { left, voters }: Quorum) -> Option<Attention> {
     };
     let text = format!(
         "The cluster cannot tolerate the failure of a controller: {left} of {voters} are reachable. Without a \
-         quorum, no VM fails over."
+         quorum, no VM would fail over."
     );
     Some(item(level, "cluster", "", text, remedy.into()))
 }
@@ -87,7 +93,10 @@ pub fn nodes(controller: &Arc<Controller>) -> Vec<Attention> {
 fn by_problem<'a>(found: impl Iterator<Item = (&'a String, Attention)>) -> Vec<Attention> {
     let mut items = Vec::<Attention>::new();
     for (node, item) in found {
-        match items.iter_mut().find(|it| (&it.level, &it.text) == (&item.level, &item.text)) {
+        match items.iter_mut().find(|it| {
+            (&it.level, &it.text, &it.action, it.incident)
+                == (&item.level, &item.text, &item.action, item.incident)
+        }) {
             Some(same) => same.nodes.push(node.clone()),
             None => items.push(Attention { nodes: vec![node.clone()], ..item }),
         }
@@ -108,7 +117,8 @@ fn node(state: &State, node: &Node) -> Option<Attention> {
     let (name, vms) = (&node.name, state.load_of(node.id));
     let (level, action, text, remedy) = match &node.liveness {
         Liveness::Joining => (
-            Warn, "",
+            Warn,
+            "",
             "has joined, but its agent has not registered".to_owned(),
             "Start the bellwether-agent service on it.".to_owned(),
         ),
@@ -118,49 +128,65 @@ fn node(state: &State, node: &Node) -> Option<Attention> {
             (Info, "", "is shut down".into(), "It takes VMs again when it has booted.".into())
         }
         Liveness::Online if state.is_leaving(node.id) => (
-            Info, "",
+            Info,
+            "",
             format!("is shutting down; VMs left: {vms}"),
             "It takes VMs again when it has rebooted.".into(),
         ),
         Liveness::Unknown { .. } | Liveness::Fenced { .. } if node.cordoned && vms == 0 => (
-            Info, "",
+            Info,
+            "",
             "is down for maintenance".into(),
             "When it is back, run `bell node resume NODE`.".into(),
         ),
+        Liveness::Unknown { .. } if state.awaits_confirmation(node.id) => (
+            Error,
+            "confirm-down",
+            "is unreachable, and its VMs wait for a fence proof".into(),
+            "Bring it back. Or, if you know that it is off, run `bell node confirm-down NODE`."
+                .into(),
+        ),
         Liveness::Unknown { .. } => (
-            Error, "confirm-down",
+            Error,
+            "",
             "is unreachable".into(),
-            "Check its power, its network and its bellwether-agent service. If its VMs wait for a fence \
-                 proof and you know that it is off, run `bell node confirm-down NODE`.".into(),
+            "Check its power, its network and its bellwether-agent service.".into(),
         ),
         Liveness::Fenced { .. } => (
-            Error, "remove-node",
+            Error,
+            "",
             "is down and fenced".into(),
             "Repair and start it, or remove it with `bell node remove NODE`.".into(),
         ),
         Liveness::Online if node.storage_refusal().is_some() => (
-            Error, "",
+            Error,
+            "",
             format!("gets no VMs: {}", node.storage_refusal()?),
             "Check its mount of the shared storage, then run `bell cluster validate`.".into(),
         ),
         Liveness::Online if node.quarantined_until.is_some() => (
-            Warn, "unquarantine",
+            Warn,
+            "unquarantine",
             format!("is quarantined, because it was lost {} times", node.losses.len()),
             "Find the cause, then run `bell node unquarantine NODE`.".into(),
         ),
         Liveness::Online if node.cordoned && vms > 0 => (
-            Warn, "",
+            Warn,
+            "",
             format!("is being drained; VMs left: {vms}"),
             "If it makes no progress, `bell node show NODE` says why.".into(),
         ),
         Liveness::Online if node.cordoned => (
-            Info, "resume-node",
+            Info,
+            "resume-node",
             "is in maintenance, and gets no VMs".into(),
             "When the work is done, run `bell node resume NODE`.".into(),
         ),
         Liveness::Online => return None,
     };
-    Some(offering(action, item(level, "node", name, format!("{text}."), remedy)))
+    let item = offering(action, item(level, "node", name, format!("{text}."), remedy));
+    let is_lost = |it: &&Incident| it.node == Some(node.id) && state.lacks_node(it);
+    Some(Attention { incident: state.incidents.open().find(is_lost).map_or(0, |it| it.id), ..item })
 }
 
 pub fn storages(controller: &Arc<Controller>) -> Vec<Attention> {
@@ -181,13 +207,13 @@ pub fn ceph(controller: &Arc<Controller>) -> Vec<Attention> {
     let items =
         health.filter(|it| !it.tolerates_host_loss() || !it.problems.is_empty()).map(|it| {
             let text = format!("{}. Redundancy: {}.", it.summary(), it.redundancy());
-            item(
-                if it.condition.serves() { Warn } else { Error },
-                "storage",
-                "",
-                text,
-                "See `bell storage ceph status`.".into(),
-            )
+            let remedy = "See `bell storage ceph status`.".into();
+            // An outage is not folded away, whatever has caused it.
+            if !it.condition.serves() {
+                return item(Error, "storage", "", text, remedy);
+            }
+            let incident = state.incident_behind_ceph().map_or(0, |it| it.id);
+            Attention { incident, ..item(Warn, "storage", "", text, remedy) }
         });
     items.collect()
 }

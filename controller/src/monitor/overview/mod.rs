@@ -1,6 +1,7 @@
 //! `GetOverview`: how well the VMs are protected, and what needs an operator.
 
 mod cluster;
+mod incidents;
 mod protection;
 mod vms;
 
@@ -17,6 +18,7 @@ use super::blocking;
 use crate::base::controller::Controller;
 use crate::base::error::Error;
 use crate::monitor::Usage;
+use crate::scope::Scope;
 
 const ATTENTION_MAX: usize = 100;
 /// The maximum age of the cached summaries. They change even without a commit, as backups age.
@@ -68,6 +70,9 @@ pub async fn overview(
     overview.attention.splice(..0, attention(controller, rights));
     let rank = |level: &str| ["error", "warn"].iter().position(|it| *it == level).unwrap_or(2);
     overview.attention.sort_by_key(|item| rank(&item.level));
+    overview.incidents =
+        incidents::current(controller, &Scope::with_rights(rights.clone(), Permission::VmView));
+    incidents::sum_up(&mut overview);
     overview.attention.truncate(ATTENTION_MAX);
     Ok(overview)
 }
@@ -138,7 +143,7 @@ pub async fn watch(controller: &Arc<Controller>) {
         sleep(WATCH_INTERVAL).await;
         let items = attention(controller, &rights).into_iter();
         let items: Vec<_> =
-            items.map(|item| (item.level, item.kind, item.name, item.nodes)).collect();
+            items.map(|item| (item.level, item.kind, item.name, item.nodes, item.action)).collect();
         if items != known {
             known = items;
             controller.note_volatile_change();

@@ -1,14 +1,15 @@
 //! Sums up the VMs by pool, so that one scan serves every caller.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bellwether_core::access::auth::{Permission, Rights};
+use bellwether_core::incidents::Incident;
 use bellwether_core::readiness::{Protection, Status};
 use bellwether_core::state::Level;
 use bellwether_core::{State, Vm};
 use bellwether_proto::v1;
-use bellwether_types::{Strength, VmState};
+use bellwether_types::{NodeId, Strength, VmState};
 
 use super::{item, offering};
 use crate::backup::Activity;
@@ -35,7 +36,8 @@ pub struct Summary {
     backed_up: u64,
     replicated: u64,
     within_rpo: u64,
-    problems: BTreeMap<Problem, Affected>,
+    /// By problem, and by the ID of the incident behind it or 0.
+    problems: BTreeMap<(Problem, u64), Affected>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -76,15 +78,16 @@ impl Problem {
             ),
             Self::BackupFailed => (
                 Level::Error,
-                "could not be backed up",
-                "could not be backed up",
+                "did not complete its last backup",
+                "did not complete their last backups",
                 "Fix the cause, then run `bell backup create NAME`.",
             ),
             Self::NotReady(Protection::Failover) => {
-                (Level::Warn, "could not fail over", "could not fail over", SEE_PROTECTION)
+                (Level::Warn, "would not fail over", "would not fail over", SEE_PROTECTION)
             }
             Self::NotReady(Protection::Backup) => {
-                (Level::Warn, "could not be restored", "could not be restored", SEE_PROTECTION)
+                let words = "would not be restorable from a backup";
+                (Level::Warn, words, words, SEE_PROTECTION)
             }
             Self::NotReady(Protection::Replication) => {
                 let words = "would not start at the recovery site";
@@ -164,21 +167,36 @@ impl Problem {
 
 impl Summary {
     fn note(&mut self, problem: Problem, name: &str, reason: &str) {
-        let affected = self.problems.entry(problem).or_default();
+        self.note_of(None, problem, name, reason);
+    }
+
+    fn note_of(&mut self, incident: Option<&Incident>, problem: Problem, name: &str, reason: &str) {
+        let affected = self.problems.entry((problem, incident.map_or(0, |it| it.id))).or_default();
         affected.count += 1;
         if affected.named.len() < NAMED_MAX {
             affected.named.push((name.to_owned(), reason.to_owned()));
         }
     }
 
-    fn add_health(&mut self, state: &State, vm: &Vm, seen: VmState, reason: &str) {
+    fn add_health(
+        &mut self,
+        state: &State,
+        vm: &Vm,
+        seen: VmState,
+        reason: &str,
+        unheard: &BTreeSet<NodeId>,
+    ) {
         let name = &vm.spec.name;
         *self.states.entry(seen).or_default() += 1;
         self.wanted += u64::from(scan::is_wanted(vm));
+        let incident = state.incidents.awaiting(vm.id);
         if seen == VmState::Unknown {
-            self.note(Problem::Unknown, name, reason);
+            // A new leader has no reports for a moment. A node that stays silent becomes unreachable.
+            if !vm.place.runner().is_some_and(|it| unheard.contains(&it.node)) {
+                self.note_of(incident, Problem::Unknown, name, reason);
+            }
         } else if scan::is_down(state, vm, seen) {
-            self.note(Problem::Down, name, vm.pending.as_deref().unwrap_or(reason));
+            self.note_of(incident, Problem::Down, name, vm.pending.as_deref().unwrap_or(reason));
         } else if seen == VmState::Running && vm.profile.heartbeat_lost {
             self.note(Problem::HeartbeatLost, name, "");
         } else if seen == VmState::Running && vm.has_failed_application() {
@@ -208,12 +226,17 @@ impl Summary {
         let name = &vm.spec.name;
         let [fails_over, is_restorable, ..] = Protection::ALL.map(|protection| {
             let status = protections.status(state, vm, protection);
+            let incident = state.incident_behind(vm.id, protection);
             match &status {
                 // Skip the failover status of a VM that is not running. If it should run, it is already reported as
                 // down.
                 _ if protection == Protection::Failover && vm.place.runner().is_none() => {}
-                Status::NotReady(why) => self.note(Problem::NotReady(protection), name, why),
-                Status::Unknown(why) => self.note(Problem::MaybeNotReady(protection), name, why),
+                Status::NotReady(why) => {
+                    self.note_of(incident, Problem::NotReady(protection), name, why)
+                }
+                Status::Unknown(why) => {
+                    self.note_of(incident, Problem::MaybeNotReady(protection), name, why)
+                }
                 Status::Off(_) | Status::Ready(_) => {}
             }
             status.is_ready()
@@ -229,14 +252,22 @@ impl Summary {
     }
 }
 
+/// The online nodes that have not reported to this leader yet.
+fn unheard_nodes(controller: &Controller) -> BTreeSet<NodeId> {
+    let (state, observed) = (controller.state(), controller.observed());
+    let online = state.nodes.values().filter(|node| node.is_online());
+    online.map(|node| node.id).filter(|id| !observed.nodes.contains_key(id)).collect()
+}
+
 /// Scans all VMs. Call it on a blocking thread.
 pub fn summarise(controller: &Arc<Controller>) -> ByPool {
     let (protections, now_ms) = (Protections::new(controller), wall_ms());
     let probes = &controller.part::<Activity>().probes;
     let (mut pools, mut is_within_rpo) = (ByPool::new(), BTreeMap::new());
+    let unheard = unheard_nodes(controller);
     scan::each_vm(controller, |state, vm, seen, reason| {
         let summary = pools.entry(vm.profile.pool.clone()).or_default();
-        summary.add_health(state, vm, seen, reason);
+        summary.add_health(state, vm, seen, reason, &unheard);
         summary.add_violations(state, vm);
         summary.add_protection(state, vm, &protections, probes, now_ms);
         if let Some(replication) = state.replication_of(vm.id) {
@@ -254,7 +285,7 @@ pub fn summarise(controller: &Arc<Controller>) -> ByPool {
 /// Builds the VM part of the overview, from only those VMs that the caller can see.
 pub fn overview(pools: &ByPool, rights: &Rights) -> v1::Overview {
     let (mut overview, mut problems) =
-        (v1::Overview::default(), BTreeMap::<Problem, Affected>::new());
+        (v1::Overview::default(), BTreeMap::<(Problem, u64), Affected>::new());
     let sees =
         |pool: &str| rights.has_in(Permission::VmView, Some(pool).filter(|it| !it.is_empty()));
     for (_, summary) in pools.iter().filter(|(pool, _)| sees(pool)) {
@@ -274,17 +305,18 @@ pub fn overview(pools: &ByPool, rights: &Rights) -> v1::Overview {
         }
     }
     if !rights.has(Permission::BackupView) {
-        problems.remove(&Problem::BackupFailed);
+        problems.remove(&(Problem::BackupFailed, 0));
     }
     // Show a problem's reasons only to callers with cluster-wide permissions, because a reason can name other VMs and
     // the capacity of nodes.
     let shows_reasons = rights.has(Permission::ClusterView) && rights.has(Permission::VmView);
-    let items = problems.iter().flat_map(|(problem, it)| {
+    let items = problems.iter().flat_map(|((problem, incident), it)| {
         let may_see = match problem {
             Problem::NotReady(it) | Problem::MaybeNotReady(it) => rights.has(permission(*it)),
             _ => true,
         };
-        problem.items(it, shows_reasons && may_see)
+        let items = problem.items(it, shows_reasons && may_see).into_iter();
+        items.map(|item| v1::Attention { incident: *incident, ..item })
     });
     v1::Overview { attention: items.collect(), ..overview }
 }

@@ -48,7 +48,7 @@ codes! {
     Internal "internal" 500 "see the controller's log",
     DataLoss "data_loss" 500 "stored data is damaged, so use another copy",
     Unimplemented "unimplemented" 501 "upgrade all controllers",
-    NoQuorum "no_quorum" 503 "nothing was done, so try again when a majority of the controllers is up",
+    NoQuorum "no_quorum" 503 "nothing was done, so try again when the controllers have elected a leader, which needs a majority of them",
     Unavailable "unavailable" 503 "check the nodes and the tasks, and try again",
     OutcomeUnknown "outcome_unknown" 504 "check the current state and the tasks before you try again",
 }

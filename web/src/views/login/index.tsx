@@ -2,7 +2,7 @@ import type { ComponentChildren } from 'preact';
 import { useEffect, useState } from 'preact/hooks';
 import { api, ok } from '../../api/client';
 import { ApiError } from '../../api/error';
-import { Outage } from '../../shell/banner';
+import { RequestOutage } from '../../shell/banner';
 import { useQuery } from '../../state/query';
 import { navigate } from '../../state/router';
 import { session } from '../../state/session';
@@ -30,7 +30,7 @@ export function Login() {
   const { data: options, error } = useQuery(() => ok(api.GET('/login')), [], { everyMs: OPTIONS_RETRY_MS });
   return (
     <Gate title={options ? `Log in to ${options.cluster}` : 'Log in'}>
-      {error?.outage && <Outage code={error.code} />}
+      {error?.outage && <RequestOutage error={error} />}
       <PasswordForm directories={options?.ldap ?? []} />
       {!!options?.oidc.length && <div class="divider">or</div>}
       {options?.oidc.map((name) => (

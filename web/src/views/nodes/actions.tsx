@@ -42,7 +42,7 @@ export function nodeActions(node: Node): (MenuItem | false)[] {
       onSelect: () => openDialog(<Labels node={node} />),
     },
     can('node.fence') &&
-      ['unknown', 'fencing'].includes(phase) && {
+      node.awaits_confirmation && {
         label: 'Confirm down…',
         icon: 'power',
         danger: true,

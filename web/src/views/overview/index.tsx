@@ -2,39 +2,23 @@ import { api, ok } from '../../api/client';
 import type { Schema } from '../../api/types';
 import { count, mib, plural, sentence } from '../../format';
 import { MemoryMeter } from '../../parts/capacity';
-import { Level, levelTone, NodeLink, NodePhase, VM_STATES, VmState } from '../../parts/states';
+import { Level, NodeLink, NodePhase, VM_STATES, VmState } from '../../parts/states';
+import { overview } from '../../state/health';
 import { connection, recentEvents } from '../../state/live';
 import { useQuery } from '../../state/query';
-import { path } from '../../state/router';
 import { can } from '../../state/session';
 import { useStore } from '../../state/store';
-import {
-  Button,
-  Card,
-  Empty,
-  Icon,
-  Loaded,
-  Meter,
-  Page,
-  Stat,
-  Table,
-  Time,
-  usePage,
-  type IconName,
-  type Tone,
-} from '../../ui';
+import { Card, Empty, Icon, Loaded, Meter, Page, Stat, Table, Time, type IconName, type Tone } from '../../ui';
 import { CreateVmButton } from '../vms/create';
+import { Attention } from './attention';
 import { NextSteps } from './next-steps';
-import { Remedy } from './remedy';
 
 type Summary = Schema<'Overview'>;
 
-/** Some of what the overview says depends on the time alone, such as the age of a backup. */
-const REFRESH_MS = 15_000;
 const ROWS = 6;
 
 export default function Overview() {
-  const query = useQuery(() => ok(api.GET('/overview')), [], { everyMs: REFRESH_MS });
+  const query = useStore(overview);
   return (
     <Page title="Overview" actions={<CreateVmButton />}>
       <Loaded query={query}>
@@ -44,7 +28,7 @@ export default function Overview() {
             <div class="columns">
               <div class="stack">
                 {summary.vms_total === 0 && can('cluster.manage') && <NextSteps hosts={summary.controllers_total} />}
-                {summary.attention.length > 0 && <Attention items={summary.attention} />}
+                <Attention summary={summary} />
                 <Activity />
               </div>
               <div class="stack">
@@ -60,22 +44,19 @@ export default function Overview() {
 }
 
 function verdict(summary: Summary): [Tone, IconName, string, string] {
-  const { attention, vms_total, vms_wanted, vms_failover_ready, vms_backed_up } = summary;
-  const urgent = attention.filter((item) => item.level !== 'info');
+  const { health, headline, vms_total, vms_wanted, vms_failover_ready, vms_backed_up } = summary;
+  const isHit = summary.incidents.some((it) => !it.ended_ms);
   const exposed = vms_wanted - vms_failover_ready;
   const lagging = summary.vms_replicated - summary.vms_within_rpo;
   const detail =
     (exposed > 0
-      ? `${plural(exposed, 'VM is', 'VMs are')} not ready to fail over. `
+      ? `${plural(exposed, 'VM')} would not fail over if ${isHit ? 'another' : 'a'} host failed. `
       : vms_wanted > 0
         ? 'Every running VM would restart on another node if its own failed. '
         : '') +
     (vms_backed_up < vms_total ? `No recent, usable backup for ${plural(vms_total - vms_backed_up, 'VM')}. ` : '') +
     (lagging > 0 ? `${plural(lagging, 'replicated VM is', 'replicated VMs are')} not within the RPO.` : '');
-  if (urgent[0]) {
-    const tone = levelTone(urgent[0].level);
-    return [tone, tone, `${plural(urgent.length, 'thing needs', 'things need')} your attention`, detail];
-  }
+  if (health !== 'ok') return [health, health, headline, detail];
   if (vms_total === 0)
     return ['info', 'shield', 'Ready for the first VM', 'Upload an image, then create a VM from it.'];
   if (exposed > 0 || lagging > 0 || vms_backed_up < vms_total)
@@ -86,7 +67,7 @@ function verdict(summary: Summary): [Tone, IconName, string, string] {
 const UNKNOWN = ['neutral', 'shield', 'The current state is unknown', 'These are the last known figures.'] as const;
 
 function Protection({ summary }: { summary: Summary }) {
-  const isCurrent = ['live', 'connecting'].includes(useStore(connection));
+  const isCurrent = ['live', 'connecting', 'electing'].includes(useStore(connection));
   const [tone, icon, title, detail] = isCurrent ? verdict(summary) : UNKNOWN;
   return (
     <section class="card">
@@ -136,52 +117,6 @@ function Share({ label, part, all, none }: { label: string; part: number; all: n
     <Stat label={label} value={[count(part), <small> of {count(all)}</small>]}>
       <Meter label={label} value={part} max={all} tone={part < all ? 'warn' : 'ok'} />
     </Stat>
-  );
-}
-
-function linkOf({ kind, name }: Schema<'Attention'>): string | false {
-  const links: Record<string, string | false> = {
-    vm: path`/vms/${name}`,
-    task: /^\d+$/.test(name) ? `/tasks/${name}` : '/tasks',
-    node: can('cluster.view') && path`/nodes/${name}`,
-    cluster: can('cluster.view') && '/nodes',
-    storage: '/storages',
-    network: '/networks',
-    backup: can('backup.view') && '/backups',
-    site: can('dr.view') && '/sites',
-    replication: can('dr.view') && '/sites',
-  };
-  return links[kind] ?? false;
-}
-
-function Attention({ items }: { items: Schema<'Attention'>[] }) {
-  const { rows, pager } = usePage(items, ROWS);
-  return (
-    <Card title="Needs attention">
-      <ul class="list">
-        {rows.map((item) => {
-          const href = linkOf(item);
-          return (
-            <li key={item.text}>
-              <Level level={item.level} />
-              <div>
-                <span class="strong">{sentence(item.text)}</span>
-                <small>{sentence(item.remedy)}</small>
-              </div>
-              <div class="row">
-                <Remedy action={item.action} names={item.nodes.length > 0 ? item.nodes : [item.name]} />
-                {href && (
-                  <Button small href={href}>
-                    View
-                  </Button>
-                )}
-              </div>
-            </li>
-          );
-        })}
-      </ul>
-      {pager}
-    </Card>
   );
 }
 

@@ -10,8 +10,9 @@ export function worst({ vms }: Report, measure: 'rto_ms' | 'rpo_ms'): string {
   return ms ? duration(ms) : '';
 }
 
-export function Outcome({ report: { ended_ms, error } }: { report: Report }) {
+export function Outcome({ report: { ended_ms, error, vms } }: { report: Report }) {
   if (error) return <Badge tone="error">Failed</Badge>;
+  if (ended_ms && vms.some((it) => it.error)) return <Badge tone="warn">Warning</Badge>;
   return ended_ms ? <Badge tone="ok">Succeeded</Badge> : <Badge tone="busy">Running</Badge>;
 }
 

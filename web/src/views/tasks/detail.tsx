@@ -40,6 +40,7 @@ export function TaskPage({ id }: { id: number }) {
           task && (
             <>
               {task.error && <Notice tone={task.cancelled ? 'info' : 'error'} title={sentence(task.error)} />}
+              {task.warning && <Notice tone="warn" title={sentence(task.warning)} />}
               <Figures task={task} heardMs={last_contact_ms} />
               <Downtime measures={task.measures} />
               <Timeline task={task} events={events} heardMs={last_contact_ms} />
@@ -62,11 +63,14 @@ function Figures({ task, heardMs }: { task: Task; heardMs: number }) {
         <Stat label="Nodes" value={<Route from={task.source} to={task.destination} />} />
       )}
       {task.via && <Stat label="Path" value={sentence(task.via)} />}
-      {heardMs > 0 && task.outcome !== 'failed' && (
-        <Stat label="Whole outage" value={duration(task.created_at_ms - heardMs + took)}>
-          From the node's last contact, with {duration(task.created_at_ms - heardMs)} of detection
-        </Stat>
-      )}
+      {heardMs > 0 &&
+        task.outcome !== 'failed' &&
+        !task.warning &&
+        (task.outcome === 'running' || !!task.destination) && (
+          <Stat label="Whole outage" value={duration(task.created_at_ms - heardMs + took)}>
+            From the node's last contact, with {duration(task.created_at_ms - heardMs)} of detection
+          </Stat>
+        )}
       <Stat label="Duration" value={duration(took)}>
         {task.outcome === 'running' && taskProgress(task)}
         {task.kind === 'failover' && task.outcome === 'done' && "Without the detection and the guest's boot"}

@@ -15,8 +15,14 @@ const FILTERS = [
     options: named(['failover', 'migrate', 'start', 'stop', 'shutdown', 'save', 'restore', 'checkpoint', 'delete']),
   },
   { field: 'operation', label: 'Operation', options: Object.entries(OPERATIONS) },
-  { field: 'outcome', label: 'Outcome', options: named(['running', 'done', 'failed', 'cancelled']) },
+  { field: 'outcome', label: 'Outcome', options: named(['running', 'done', 'warning', 'failed', 'cancelled']) },
 ];
+
+/** The API has no outcomes of their own for these. */
+const API_FILTERS: Record<string, string> = {
+  'outcome=cancelled': 'outcome=failed',
+  'outcome=warning': 'outcome=done',
+};
 
 export default function Tasks() {
   const [, id] = usePath();
@@ -29,7 +35,7 @@ function TaskList() {
   const text = search.get('search') ?? '';
   const outcome = search.get('outcome');
   const filter = FILTERS.flatMap(({ field }) => (search.get(field) ? `${field}=${search.get(field)}` : []));
-  const query = useTasks(filter.map((it) => (it === 'outcome=cancelled' ? 'outcome=failed' : it)));
+  const query = useTasks(filter.map((it) => API_FILTERS[it] ?? it));
   const matches = (task: Task) =>
     (!outcome || taskOutcome(task) === outcome) && taskTitle(task).toLowerCase().includes(text.toLowerCase());
   return (

@@ -1,14 +1,8 @@
 import type { ClusterEvent, Task } from '../../api/types';
-import { clock, duration, quoted } from '../../format';
+import { duration } from '../../format';
 import { levelTone } from '../../parts/states';
-import { Card, Icon, type IconName, type Tone } from '../../ui';
-
-interface Moment {
-  at_ms: number;
-  text: string;
-  tone: Tone;
-  icon?: IconName;
-}
+import { Moments, percent, type Moment } from '../../parts/timeline';
+import { Card } from '../../ui';
 
 /** The task's log and the events around it, in order. */
 function moments(task: Task, events: ClusterEvent[], heardMs: number): Moment[] {
@@ -27,55 +21,21 @@ function moments(task: Task, events: ClusterEvent[], heardMs: number): Moment[] 
   const effects = around.filter((moment) => moment.at_ms > task.created_at_ms);
   const all = [...causes, ...logged, ...effects];
   if (heardMs) all.push({ at_ms: heardMs, text: `last contact with ${task.source || 'its node'}`, tone: 'warn' });
-  if (task.outcome === 'done') all.push({ at_ms: task.ended_at_ms, text: 'the task is done', tone: 'ok' });
+  if (task.warning) all.push({ at_ms: task.ended_at_ms, text: task.warning, tone: 'warn' });
+  else if (task.outcome === 'done') all.push({ at_ms: task.ended_at_ms, text: 'the task is done', tone: 'ok' });
   if (task.cancelled)
     all.push({ at_ms: task.ended_at_ms, text: 'the task was cancelled', tone: 'neutral', icon: 'close' });
   else if (task.outcome === 'failed') all.push({ at_ms: task.ended_at_ms, text: 'the task has failed', tone: 'error' });
   return all.sort((a, b) => a.at_ms - b.at_ms);
 }
 
-function percent(part: number, whole: number): string {
-  return `${(part / Math.max(whole, 1)) * 100}%`;
-}
-
-/** Each step has a bar for the time since the line before it. Earlier events have none: they would dwarf the steps. */
 export function Timeline({ task, events, heardMs }: { heardMs: number; task: Task; events: ClusterEvent[] }) {
-  const all = moments(task, events, heardMs);
-  const first = heardMs || task.created_at_ms;
-  const span = (all.at(-1)?.at_ms ?? 0) - first;
   return (
     <Card
       title="Timeline"
       description="What led to the task, and each of its steps. Each bar is the time since the line above."
     >
-      <ol class="timeline">
-        {all.map(({ at_ms, text, tone, icon }, index) => {
-          const previous = Math.max(first, all[index - 1]?.at_ms ?? at_ms);
-          const offset = at_ms - first;
-          return (
-            <li key={index}>
-              <time title={clock(at_ms)}>{(offset < 0 ? '−' : '+') + duration(Math.abs(offset))}</time>
-              <span class={`mark tone-${tone}`}>
-                <Icon name={icon ?? tone} />
-              </span>
-              <span>{quoted(text)}</span>
-              <svg class="tone-info" aria-hidden="true">
-                {at_ms > previous && (
-                  <rect
-                    x={percent(previous - first, span)}
-                    width={percent(at_ms - previous, span)}
-                    y={4}
-                    height={8}
-                    rx={2}
-                  />
-                )}
-                {offset >= 0 && <circle cx={percent(offset, span)} cy={8} r={2} />}
-              </svg>
-              <small>{at_ms > previous && duration(at_ms - previous)}</small>
-            </li>
-          );
-        })}
-      </ol>
+      <Moments all={moments(task, events, heardMs)} firstMs={heardMs || task.created_at_ms} />
     </Card>
   );
 }

@@ -33,7 +33,8 @@ impl State {
                 ceph.hosts = hosts;
                 ceph.health = health;
                 if let Some((level, text)) = event {
-                    self.event(at, level, EventSubject::default(), text);
+                    let incident = self.incident_behind_ceph().map(|it| it.id);
+                    self.event(at, level, EventSubject::incident(incident), text);
                 }
                 true
             }

@@ -228,6 +228,9 @@ impl State {
         let left = std::mem::take(&mut moving.disks);
         self.discard_targets(&left);
         if task.by == Actor::Cluster {
+            if self.version >= crate::version::INCIDENTS {
+                task.warning = format!("{text}: {failure}");
+            }
             return Next::Done(text);
         }
         let left = Vec::from_iter(left.into_iter().map(|disk| disk.from)).join(", ");

@@ -215,7 +215,12 @@ impl State {
         };
         let (text, pool) = (format!("{} failed: {error}", task.subject), task.pool.clone());
         let vm = task.work.as_ref().and_then(|work| work.vms().next());
-        self.event(at, Level::Error, EventSubject { vm, task: Some(id), node: None }, text);
+        self.event(
+            at,
+            Level::Error,
+            EventSubject { vm, task: Some(id), ..EventSubject::default() },
+            text,
+        );
         if let Some(event) = self.events.back_mut() {
             event.pool = pool;
         }

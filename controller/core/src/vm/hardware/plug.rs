@@ -99,6 +99,12 @@ impl Transition<'_> {
         self.vm = hardware::changed(&self.vm, &made);
         let late: Vec<_> = left.iter().filter(|it| it.is_pluggable(&self.vm)).cloned().collect();
         self.vm.changes = left;
+        if !late.is_empty() && self.task.kind == TaskKind::Plug {
+            self.warn(format!(
+                "the hotplug failed, so the changes wait for the VM's next stop: {}",
+                problems.join("; ")
+            ));
+        }
         Next::Done(result_text(&self.task, &self.vm, &made, &late, &problems))
     }
 }

@@ -1,16 +1,16 @@
 //! Operations that kill processes and hosts between commands. The `faults` module kills them during commands.
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use bellwether_cluster_tests::dr::EAST;
 use bellwether_cluster_tests::wait_for;
 use serde_json::Value;
 
 use super::{Need, Operation};
 use crate::choice::require;
-use crate::compare::{same, text};
+use crate::compare::{items, same, text};
 use crate::driver::{Scope, Soak};
 use crate::model::Vm;
-use crate::release::V0_3;
+use crate::release::{V0_3, V0_4};
 
 const SCOPE: Scope = Scope::BothSites;
 
@@ -119,9 +119,30 @@ pub async fn lose_host_of(soak: &mut Soak, vm: &Vm, is_suspended: bool) -> Resul
     if is_suspended {
         soak.command(EAST, "cluster ha on").await?;
     }
+    let incident =
+        if soak.release >= V0_4 { Some(incident_of(soak, vm, number).await?) } else { None };
     soak.log(EAST, &format!("# node{number} boots"));
     soak.cluster(EAST).node(number).power_on()?;
+    if let Some(show) = incident {
+        soak.until(EAST, &show, |it| same("the incident is over", true, it["ended_ms"] != 0))
+            .await?;
+    }
     recover(soak, EAST).await
+}
+
+/// Waits until a host's open incident says that the VM runs again. Returns the command that shows it.
+async fn incident_of(soak: &Soak, vm: &Vm, number: usize) -> Result<String> {
+    let of_host = |all: Value| {
+        let is_it = |it: &&Value| it["host"] == format!("node{number}") && it["ended_ms"] == 0;
+        Ok(items(&all).iter().find(is_it).context("the host has no open incident")?["id"].clone())
+    };
+    let show = format!("incident show {}", soak.until(EAST, "incident list", of_host).await?);
+    let has_recovered = |incident: Value| {
+        let found = items(&incident["vms"]).iter().find(|it| it["vm"] == vm.name);
+        same("state", "recovered", text(&found.context("the incident lacks the VM")?["state"]))
+    };
+    soak.until(EAST, &show, has_recovered).await?;
+    Ok(show)
 }
 
 pub fn power_cycle(soak: &mut Soak, site: usize) -> Result<()> {

@@ -1,0 +1,243 @@
+//! Opens incidents, assigns events to them, follows their VMs, and ends them. See [`crate::incidents`].
+
+use bellwether_types::{NodeId, TaskId, VmId};
+
+use super::{AffectedVm, ENDED_MAX, ENDED_VMS_MAX, Fate, Incident, IncidentCause};
+use crate::apply::EventSubject;
+use crate::members::voters::controller_on;
+use crate::readiness::Protection;
+use crate::reconcile::{has_lost_storage, is_lost};
+use crate::state::{Desired, Place, State, Vm};
+use crate::tasks::task::{TaskKind, append_to_log};
+use crate::version::INCIDENTS;
+
+/// The loss of a node, as a command has found it.
+#[derive(Clone, Copy)]
+pub(crate) struct Loss {
+    pub cause: IncidentCause,
+    pub last_contact: Option<u64>,
+}
+
+impl State {
+    /// Opens an incident for a node, or continues that of its host. Call it before the event that reports the loss.
+    pub(crate) fn lose_node(&mut self, at: u64, node: NodeId, loss: Loss) {
+        if self.version < INCIDENTS || self.is_expected_down(node) {
+            return;
+        }
+        let lost =
+            Vec::from_iter(self.vms_of(node).filter_map(|vm| affected(vm, loss.last_contact)));
+        let controller = controller_on(self, node).map(|member| member.id);
+        let known = self.incidents.open().find(|it| it.node == Some(node)).map(|it| it.id);
+        let id = known.unwrap_or_else(|| {
+            self.open_incident(at, self.node_name(node), Some(node), controller)
+        });
+        let Some(incident) = self.incident_mut(id) else { return };
+        incident.cause = loss.cause;
+        incident.last_contact = loss.last_contact;
+        incident.detected_at = at;
+        for vm in lost {
+            if !incident.awaits(vm.id) {
+                incident.vms.insert(vm.id, vm);
+            }
+        }
+    }
+
+    /// Returns the incident of a controller's host. It opens one if the controller is lost, and nobody expects that.
+    pub(crate) fn incident_of_controller(
+        &mut self,
+        at: u64,
+        id: u64,
+        is_lost: bool,
+    ) -> Option<u64> {
+        if self.version < INCIDENTS {
+            return None;
+        }
+        let node = self.node_beside(id);
+        let is_host =
+            |it: &&Incident| it.controller == Some(id) || (node.is_some() && it.node == node);
+        let known = self.incidents.open().find(is_host).map(|it| it.id);
+        if let Some(known) = known {
+            self.incident_mut(known)?.controller = Some(id);
+            return Some(known);
+        }
+        if !is_lost || self.is_shut_down() || node.is_some_and(|it| self.is_expected_down(it)) {
+            return None;
+        }
+        let host = match node {
+            Some(node) => self.node_name(node),
+            None => self.controllers.get(&id)?.name.clone(),
+        };
+        Some(self.open_incident(at, host, node, Some(id)))
+    }
+
+    fn open_incident(
+        &mut self,
+        at: u64,
+        host: String,
+        node: Option<NodeId>,
+        controller: Option<u64>,
+    ) -> u64 {
+        self.incidents.last_id += 1;
+        let incident = Incident {
+            id: self.incidents.last_id,
+            host,
+            node,
+            controller,
+            cause: IncidentCause::Controller,
+            last_contact: None,
+            detected_at: at,
+            ended_at: None,
+            vms: Default::default(),
+            log: Vec::new(),
+            exposed: Default::default(),
+        };
+        self.incidents.all.push(incident.into());
+        self.incidents.last_id
+    }
+
+    fn incident_mut(&mut self, id: u64) -> Option<&mut Incident> {
+        self.incidents.all.iter_mut().find(|it| it.id == id).map(|it| &mut **it)
+    }
+
+    /// Records a failover in the incident of the node that it leaves. A VM that was migrating to that node at its loss
+    /// joins the incident now.
+    pub(crate) fn note_failover(&mut self, vm: VmId, source: Option<NodeId>, task: TaskId) {
+        let found = self.incidents.open().find(|it| source.is_some() && it.node == source);
+        let Some(incident) = found.filter(|it| it.awaits(vm) || self.lacks_node(it)) else {
+            return;
+        };
+        let (id, new) =
+            (incident.id, self.vms.get(&vm).and_then(|it| affected(it, incident.last_contact)));
+        let (Some(incident), Some(new)) = (self.incident_mut(id), new) else { return };
+        if !incident.awaits(vm) {
+            incident.vms.insert(vm, new);
+        }
+        incident.vms.entry(vm).and_modify(|it| it.task = Some(task));
+    }
+
+    /// Records that a protection is announced as lost, and returns the incident that explains it. Call it before the
+    /// protection is marked as announced.
+    pub(crate) fn expose(&mut self, vm: VmId, protection: Protection) -> Option<u64> {
+        let id = self.incident_behind(vm, protection)?.id;
+        self.incident_mut(id)?.exposed.insert((vm, protection));
+        Some(id)
+    }
+
+    /// Returns the incident to which an event belongs. An event about the host itself enters the incident's log.
+    pub(crate) fn file_event(
+        &mut self,
+        at: u64,
+        about: EventSubject<'_>,
+        text: &str,
+    ) -> Option<u64> {
+        if let Some(vm) = about.vm {
+            return about.incident.or_else(|| Some(self.incidents.awaiting(vm)?.id));
+        }
+        let id = about.incident.or_else(|| Some(self.incidents.of_host(self, about.node?)?.id))?;
+        append_to_log(&mut self.incident_mut(id)?.log, at, text.to_owned());
+        Some(id)
+    }
+
+    /// Updates the open incidents after a command.
+    pub(crate) fn settle_incidents(&mut self, at: u64) {
+        let mut has_ended = false;
+        for index in 0..self.incidents.all.len() {
+            let incident = &self.incidents.all[index];
+            if !incident.is_open() {
+                continue;
+            }
+            let updates = Vec::from_iter(incident.waiting().filter_map(|it| self.follow(at, it)));
+            for vm in updates {
+                self.incidents.all[index].vms.insert(vm.id, vm);
+            }
+            if self.is_over(&self.incidents.all[index]) {
+                let incident = &mut self.incidents.all[index];
+                incident.ended_at = Some(at);
+                incident.exposed.clear();
+                has_ended = true;
+            }
+        }
+        if has_ended {
+            self.trim_incidents();
+        }
+    }
+
+    fn is_over(&self, incident: &Incident) -> bool {
+        let is_missed = self.lacks_node(incident) || self.lacks_controller(incident);
+        let is_expected = || incident.node.is_some_and(|node| self.is_expected_down(node));
+        incident.waiting().next().is_none() && (!is_missed || is_expected())
+    }
+
+    /// The new record of a waiting VM, if it has got a fence proof or its fate is decided.
+    fn follow(&self, at: u64, known: &AffectedVm) -> Option<AffectedVm> {
+        let task = known.task.and_then(|id| self.tasks.get(&id));
+        let proof = task.and_then(|it| it.proof.as_ref()).filter(|_| known.proof.is_none());
+        let vm = self.vms.get(&known.id);
+        let fate = vm.map_or(Fate::Stopped, |vm| self.fate_of(vm, known));
+        if proof.is_none() && fate == Fate::Waiting {
+            return None;
+        }
+        let mut new = AffectedVm { fate, ..known.clone() };
+        if let Some(proof) = proof {
+            (new.proof, new.proven_at) = (Some(proof.clone()), at);
+        }
+        if fate != Fate::Waiting {
+            let runner = vm.and_then(|vm| vm.place.runner());
+            new.node = runner.map(|it| self.node_name(it.node)).unwrap_or_default();
+            new.settled_at = at;
+        }
+        Some(new)
+    }
+
+    fn fate_of(&self, vm: &Vm, known: &AffectedVm) -> Fate {
+        let kind = vm.task.and_then(|id| self.tasks.get(&id)).map(|task| task.kind);
+        match &vm.place {
+            Place::Revoked(_) => Fate::Waiting,
+            Place::Runner(runner) if is_lost(self, runner) || has_lost_storage(self, runner) => {
+                Fate::Waiting
+            }
+            Place::Runner(runner) if runner.epoch == known.epoch => Fate::Stayed,
+            Place::Runner(_) if self.is_up(vm.id) && kind != Some(TaskKind::Migrate) => {
+                Fate::Recovered
+            }
+            Place::Runner(_) => Fate::Waiting,
+            Place::Stopped | Place::Sealed { .. } if vm.desired == Desired::Running => {
+                Fate::Waiting
+            }
+            Place::Stopped | Place::Sealed { .. } => Fate::Stopped,
+        }
+    }
+
+    /// Forgets the oldest ended incidents that exceed the limits.
+    fn trim_incidents(&mut self) {
+        let (mut count, mut vms, mut kept) = (0, 0, Vec::new());
+        for incident in std::mem::take(&mut self.incidents.all).into_iter().rev() {
+            if !incident.is_open() {
+                count += 1;
+                vms += incident.vms.len();
+            }
+            if incident.is_open() || count == 1 || (count <= ENDED_MAX && vms <= ENDED_VMS_MAX) {
+                kept.push(incident);
+            }
+        }
+        kept.reverse();
+        self.incidents.all = kept;
+    }
+}
+
+fn affected(vm: &Vm, last_contact: Option<u64>) -> Option<AffectedVm> {
+    let (Place::Runner(runner) | Place::Revoked(runner)) = &vm.place else { return None };
+    Some(AffectedVm {
+        id: vm.id,
+        name: vm.spec.name.clone(),
+        pool: vm.profile.pool.clone(),
+        epoch: runner.epoch,
+        last_contact,
+        task: None,
+        proof: None,
+        proven_at: 0,
+        fate: Fate::Waiting,
+        settled_at: 0,
+        node: String::new(),
+    })
+}

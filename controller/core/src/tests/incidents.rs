@@ -1,0 +1,242 @@
+//! Incidents: one for each lost host, with its VMs, and what a mail target gets of it.
+
+use bellwether_types::vm::DiskSpec;
+use bellwether_types::{NodeId, RestartPolicy, VmId};
+
+use super::model::Model;
+use crate::command::Change;
+use crate::incidents::{ENDED_MAX, Fate, Incident, IncidentCause};
+use crate::notifications::mail::SETTLE_MS;
+use crate::notifications::{
+    Channel, Delivery, EventFilter, MailSettings, NotificationChange, Target, TargetSettings,
+};
+use crate::readiness::{Finding, Protection, ReadinessChange};
+use crate::state::Level;
+use crate::tasks::task::TaskRequest;
+use crate::version;
+use crate::{HardwareChange, Outcome, TaskKind};
+
+/// The node on the host of the model's only controller.
+const HOST: NodeId = NodeId(1);
+
+fn cluster() -> (Model, [VmId; 2]) {
+    let mut model = Model::new(3);
+    model.state.version = version::INCIDENTS;
+    let vms = ["web", "db"].map(|name| model.create(name));
+    for vm in vms {
+        let request = TaskRequest { vm, kind: TaskKind::Start, node: Some(HOST), by: "ann".into() };
+        model.apply(Change::BeginTask(request));
+    }
+    model.settle(4);
+    (model, vms)
+}
+
+fn only(model: &Model) -> &Incident {
+    let [incident] = &model.state.incidents.all[..] else { panic!("{:?}", model.state.incidents) };
+    incident
+}
+
+fn note_controller(model: &mut Model, is_reachable: bool) {
+    model.apply(Change::Notification(NotificationChange::NoteController { id: 1, is_reachable }));
+}
+
+fn announce(model: &mut Model, vm: VmId) {
+    let (protection, lost) = (Protection::Failover, vec![(vm, "why".into())]);
+    model.apply(Change::Readiness(ReadinessChange::Announce {
+        protection,
+        lost,
+        regained: vec![],
+        ended: vec![],
+    }));
+}
+
+#[test]
+fn a_dead_host_is_one_incident_until_its_node_and_its_controller_are_back() {
+    let (mut model, vms) = cluster();
+    let (died_at, first_event) = (model.now, model.state.next_event);
+    model.power_off(HOST);
+    model.settle(40);
+    note_controller(&mut model, false);
+    announce(&mut model, vms[0]);
+
+    let incident = only(&model);
+    assert_eq!(
+        (incident.cause, incident.last_contact),
+        (IncidentCause::Unreachable, Some(died_at))
+    );
+    for vm in vms {
+        let affected = &incident.vms[&vm];
+        let task = &model.state.tasks[&affected.task.unwrap()];
+        assert_eq!((affected.fate, &affected.proof), (Fate::Recovered, &task.proof));
+        assert_eq!(affected.downtime_ms(), Some(task.ended_at - died_at));
+        assert_eq!(affected.node, model.state.node_name(model.running(vm)[0].0));
+        assert!((incident.detected_at..=affected.settled_at).contains(&affected.proven_at));
+    }
+    let events = model.state.events.iter().filter(|it| it.seq >= first_event);
+    assert!(events.clone().all(|it| it.incident == Some(1)), "{:?}", Vec::from_iter(events));
+
+    model.power_on(HOST);
+    model.settle(4);
+    assert!(only(&model).is_open());
+    note_controller(&mut model, true);
+    assert_eq!(only(&model).ended_at, Some(model.now));
+    assert_eq!(only(&model).log.len(), 4, "{:?}", only(&model).log);
+}
+
+#[test]
+fn a_vm_that_never_left_has_no_downtime() {
+    let (mut model, vms) = cluster();
+    for is_connected in [false, true] {
+        model.hosts.get_mut(&HOST).unwrap().connected = is_connected;
+        model.settle(20);
+        // The locks are held, so a confirmation would not help.
+        assert!(!model.state.awaits_confirmation(HOST));
+    }
+    let affected = &only(&model).vms[&vms[0]];
+    assert_eq!((affected.fate, affected.downtime_ms()), (Fate::Stayed, None));
+    assert!(!only(&model).is_open());
+}
+
+#[test]
+fn a_failover_that_leaves_its_vm_stopped_has_a_warning() {
+    let (mut model, [web, db]) = cluster();
+    model.state.vms.get_mut(&db).unwrap().spec.restart = RestartPolicy::Never;
+    model.power_off(HOST);
+    model.settle(40);
+    let outcome = |vm| {
+        let affected = &only(&model).vms[&vm];
+        (affected.fate, model.state.tasks[&affected.task.unwrap()].warning.as_str())
+    };
+    assert_eq!(outcome(web), (Fate::Recovered, ""));
+    assert_eq!(
+        outcome(db),
+        (Fate::Stopped, "the VM did not restart: its restart policy is `never`")
+    );
+}
+
+#[test]
+fn a_failed_hotplug_has_a_warning() {
+    let (mut model, [web, _]) = cluster();
+    let mut plug = |change, is_clinging| {
+        model.clinging = is_clinging;
+        let Outcome::Task(task) = super::hardware::reconfigure_now(&mut model, web, vec![change])
+        else {
+            panic!()
+        };
+        model.settle(2);
+        model.state.tasks[&task].warning.clone()
+    };
+    assert_eq!(plug(HardwareChange::AddDisk(DiskSpec::raw("/a")), false), "");
+    assert!(plug(HardwareChange::RemoveDisk("/a".into()), true).ends_with("next stop: it clings"));
+}
+
+#[test]
+fn a_confirmation_is_awaited_only_while_vms_wait_for_it() {
+    let (mut model, _) = cluster();
+    super::ha::suspend(&mut model, None, 600_000);
+    model.power_off(HOST);
+    model.power_off(NodeId(2));
+    model.settle(20);
+    assert!(model.state.awaits_confirmation(HOST) && !model.state.awaits_confirmation(NodeId(2)));
+    model.apply(Change::ConfirmDown { node: HOST, who: "ann".into() });
+    model.settle(10);
+    assert!(!model.state.awaits_confirmation(HOST));
+    assert_eq!(model.state.incidents.open().flat_map(Incident::waiting).count(), 0);
+}
+
+#[test]
+fn maintenance_is_no_incident_and_ends_one() {
+    let (mut model, _) = cluster();
+    model.apply(Change::Cordon { node: NodeId(2), cordoned: true });
+    model.power_off(NodeId(2));
+    model.power_off(NodeId(3));
+    model.settle(20);
+    assert_eq!((only(&model).host.as_str(), only(&model).is_open()), ("n3", true));
+    model.apply(Change::Cordon { node: NodeId(3), cordoned: true });
+    assert!(!only(&model).is_open());
+}
+
+#[test]
+fn a_reboot_that_nobody_saw_claims_no_downtime() {
+    let (mut model, vms) = cluster();
+    model.power_off(HOST);
+    model.power_on(HOST);
+    model.settle(20);
+    let (incident, affected) = (only(&model), &only(&model).vms[&vms[0]]);
+    assert_eq!((incident.cause, incident.is_open()), (IncidentCause::Reboot, false));
+    assert_eq!((affected.fate, affected.downtime_ms()), (Fate::Recovered, None));
+}
+
+#[test]
+fn an_incident_explains_neither_an_earlier_problem_nor_a_failed_test() {
+    let (mut model, [web, db]) = cluster();
+    let other = model.create("other");
+    announce(&mut model, web);
+    model.power_off(NodeId(3));
+    model.settle(20);
+    let findings = vec![Finding { vm: db, node: NodeId(2), problem: Some("no disk".into()) }];
+    model.apply(Change::Readiness(ReadinessChange::NoteFindings { findings }));
+    announce(&mut model, db);
+    announce(&mut model, other);
+    let is_explained = |vm| model.state.incident_behind(vm, Protection::Failover).is_some();
+    assert_eq!([web, db, other].map(is_explained), [false, false, true]);
+}
+
+#[test]
+fn an_earlier_cluster_version_records_nothing() {
+    let (mut model, _) = cluster();
+    model.state.version = version::INCIDENTS - 1;
+    model.power_off(HOST);
+    model.settle(20);
+    note_controller(&mut model, false);
+    assert_eq!(model.state.incidents, Default::default());
+}
+
+#[test]
+fn only_ended_incidents_are_forgotten() {
+    let (mut model, _) = cluster();
+    model.power_off(NodeId(3));
+    model.settle(20);
+    for _ in 0..ENDED_MAX + 5 {
+        note_controller(&mut model, false);
+        note_controller(&mut model, true);
+    }
+    let ids = Vec::from_iter(model.state.incidents.all.iter().map(|it| it.id));
+    assert_eq!((ids.len(), ids[0], ids[1]), (ENDED_MAX + 1, 1, 7));
+}
+
+#[test]
+fn a_mail_waits_for_the_consequences_and_only_late_warnings_get_another() {
+    let (mut model, [web, db]) = cluster();
+    let filter = EventFilter {
+        level: Level::Warn,
+        nodes: vec![],
+        vm_ids: [].into(),
+        vms: vec![],
+        pools: vec![],
+        text: String::new(),
+    };
+    let settings = TargetSettings {
+        channel: Channel::Mail(MailSettings::default()),
+        ca_pem: String::new(),
+        filter,
+    };
+    let mut target = Target { settings, delivery: Delivery::default() };
+    model.power_off(HOST);
+    model.settle(40);
+    assert!(target.holds_mail(&model.state, model.now));
+    assert!(!target.holds_mail(&model.state, model.now + SETTLE_MS));
+
+    target.delivery =
+        Delivery { cursor: model.state.next_event - 1, told: [1].into(), ..Delivery::default() };
+    announce(&mut model, web);
+    assert_eq!(target.waiting(&model.state).count(), 0);
+    model.now += 600_000;
+    announce(&mut model, db);
+    assert_eq!(Vec::from_iter(target.waiting(&model.state).map(|it| it.vm_id)), [Some(db)]);
+
+    assert_eq!(target.ended(&model.state).count(), 0);
+    model.power_on(HOST);
+    model.settle(4);
+    assert_eq!(target.ended(&model.state).count(), 1);
+}

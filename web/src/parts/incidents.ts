@@ -1,0 +1,26 @@
+import type { Schema } from '../api/types';
+import { clock, dateTime, quoted } from '../format';
+import { now } from '../state/live';
+import type { Tone } from '../ui';
+import { levelTone } from './states';
+
+export type Incident = Schema<'Incident'>;
+
+/** Hours and minutes, with the date unless it is today. */
+function when(atMs: number): string {
+  const isToday = new Date(atMs).toDateString() === new Date(now()).toDateString();
+  return (isToday ? clock(atMs) : dateTime(atMs)).slice(0, -3);
+}
+
+/** `n2 is down since 03:12`, or `n2 was down (03:12 to 03:40)`. */
+export function incidentTitle({ title, began_ms, ended_ms }: Incident): string {
+  return ended_ms ? `${title} (${when(began_ms)} to ${when(ended_ms)})` : `${title} since ${when(began_ms)}`;
+}
+
+export function incidentText({ text }: Incident): string {
+  return quoted(text);
+}
+
+export function incidentTone({ level }: Incident): Tone {
+  return levelTone(level);
+}
