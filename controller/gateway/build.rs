@@ -1,5 +1,5 @@
 //! Embeds the built web console, with a plain and a compressed copy of each file. If `web/dist` is missing, the
-//! controller has no web console.
+//! controller has no web console. Also lists the pages of the manual.
 
 use std::error::Error;
 use std::io::Write;
@@ -9,12 +9,35 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 
 fn main() -> Result<(), Box<dyn Error>> {
-    let dist = Path::new(&std::env::var("CARGO_MANIFEST_DIR")?).join("../../web/dist");
-    println!("cargo::rerun-if-changed=../../web/dist");
+    let root = Path::new(&std::env::var("CARGO_MANIFEST_DIR")?).join("../..");
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
+    println!("cargo::rerun-if-changed=../../web/dist");
+    embed_console(&root.join("web/dist"), &out)?;
+    println!("cargo::rerun-if-changed=../../docs/SUMMARY.md");
+    list_manual(&root.join("docs"), &out)
+}
+
+/// Writes a macro that embeds the summary and the pages that it links to. Only the crate that uses the macro is
+/// compiled again when a page changes.
+fn list_manual(docs: &Path, out: &Path) -> Result<(), Box<dyn Error>> {
+    let summary = std::fs::read_to_string(docs.join("SUMMARY.md"))?;
+    let links = summary.split("](").skip(1).filter_map(|rest| rest.split_once(".md)"));
+    let mut table = String::new();
+    for page in links.map(|(page, _)| page).chain(["SUMMARY"]) {
+        let file = docs.join(format!("{page}.md"));
+        table += &format!("({page:?}, include_str!({file:?})),\n");
+    }
+    let code = format!(
+        "/// Embeds the pages of the manual, for [`install_manual`].\n\
+         #[macro_export]\nmacro_rules! manual_pages {{ () => {{ &[\n{table}] }} }}\n"
+    );
+    Ok(std::fs::write(out.join("manual.rs"), code)?)
+}
+
+fn embed_console(dist: &Path, out: &Path) -> Result<(), Box<dyn Error>> {
     let mut files = Vec::new();
     if dist.is_dir() {
-        find_files(&dist, &mut files)?;
+        find_files(dist, &mut files)?;
     }
     files.sort();
     let mut table = String::new();
@@ -23,7 +46,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         encoder.write_all(&std::fs::read(file)?)?;
         let gzip = out.join(format!("{number}.gz"));
         std::fs::write(&gzip, encoder.finish()?)?;
-        let path = Path::new("/").join(file.strip_prefix(&dist)?);
+        let path = Path::new("/").join(file.strip_prefix(dist)?);
         table += &format!("({path:?}, include_bytes!({file:?}), include_bytes!({gzip:?})),\n");
     }
     Ok(std::fs::write(out.join("assets.rs"), format!("&[\n{table}]\n"))?)

@@ -3,5 +3,7 @@
 #![forbid(unsafe_code)]
 
 fn main() -> std::process::ExitCode {
+    // The pages are embedded here, so that an edit of one does not rebuild the library and all that uses it.
+    bellwether_gateway::install_manual(bellwether_gateway::manual_pages!());
     bellwether_controller::program::main()
 }

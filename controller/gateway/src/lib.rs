@@ -5,6 +5,7 @@
 //! listener --> limits --+-- application/grpc ----------------+--> the gRPC stack, in process
 //!                       +-- /api/v1/... --> rest ------------+
 //!                       +-- /metrics, /healthz, /readyz -----+
+//!                       +-- /manual/... --> the manual
 //!                       +-- any other path --> the console's files
 //! ```
 #![forbid(unsafe_code)]
@@ -14,6 +15,7 @@ mod call;
 mod error;
 mod limits;
 mod listener;
+mod manual;
 mod monitoring;
 mod reply;
 mod request;
@@ -37,6 +39,7 @@ use tower::util::BoxCloneSyncService;
 use error::ApiError;
 pub use limits::{Limits, client_of};
 use limits::{Rates, Slots};
+pub use manual::install_manual;
 use request::Head;
 pub use runtime::{WebRuntime, at_home};
 
@@ -139,6 +142,9 @@ impl Gateway {
             "/healthz" | "/readyz" | "/metrics" => monitoring::answer(self, &head).await,
             path if path == "/api" || path.starts_with("/api/") => {
                 rest::answer(self, head, body, Arc::clone(&slot)).await
+            }
+            path if path == "/manual" || path.starts_with(manual::ROOT) => {
+                manual::answer(&head).await
             }
             _ => assets::answer(&head),
         };

@@ -16,7 +16,7 @@ addEventListener('click', (event) => {
   const link = event.target instanceof Element ? event.target.closest('a') : null;
   if (!link || event.defaultPrevented || event.ctrlKey || event.metaKey || event.shiftKey || event.altKey) return;
   if (link.origin !== location.origin || link.target || link.hash || link.hasAttribute('download')) return;
-  if (link.pathname.startsWith('/api/')) return;
+  if (/^\/(api|manual)\//.test(link.pathname)) return;
   event.preventDefault();
   navigate(link.pathname + link.search);
 });

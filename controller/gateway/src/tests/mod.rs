@@ -1,6 +1,7 @@
 //! The gateway against a scripted gRPC service.
 
 mod connections;
+mod manual;
 mod rest;
 mod streams;
 
