@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use bellwether_types::vm::Spec;
 use bellwether_types::{
     Arbiter, BootId, ClusterId, ClusterPatch, LinkState, Mac, MemberRole, NodeId, Ports, Processor,
-    TaskId, VmId, VmPatch, VmRules,
+    SpecError, TaskId, VmId, VmPatch, VmRules,
 };
 
 use crate::access::audit::AuditChange;
@@ -424,11 +424,36 @@ pub enum RejectionKind {
 pub struct Rejection {
     pub kind: RejectionKind,
     pub text: String,
+    /// The name of the request's field that is wrong, if the refusal is about one.
+    pub field: Option<&'static str>,
+}
+
+/// For `map_err`: blames a rejection on a field.
+pub(crate) fn in_field(field: &'static str) -> impl Fn(Rejection) -> Rejection {
+    move |rejection| rejection.with_field(field)
+}
+
+impl From<SpecError> for Rejection {
+    fn from(error: SpecError) -> Self {
+        let field = match error {
+            SpecError::Name(_) => Some("name"),
+            SpecError::Vcpus { .. } => Some("vcpus"),
+            SpecError::Memory { .. } => Some("memory_mib"),
+            _ => None,
+        };
+        Self { field, ..Self::invalid(error.to_string()) }
+    }
 }
 
 impl Rejection {
     pub(crate) fn new(kind: RejectionKind, text: impl Into<String>) -> Self {
-        Self { kind, text: text.into() }
+        Self { kind, text: text.into(), field: None }
+    }
+    pub(crate) fn with_field(self, field: &'static str) -> Self {
+        Self { field: Some(field), ..self }
+    }
+    pub(crate) fn name_taken(text: impl Into<String>) -> Self {
+        Self::new(RejectionKind::AlreadyExists, text).with_field("name")
     }
     pub(crate) fn not_found(text: impl Into<String>) -> Self {
         Self::new(RejectionKind::NotFound, text)

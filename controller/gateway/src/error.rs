@@ -1,7 +1,9 @@
-//! Errors as `{"error": {"code", "message", "remedy"}}`.
+//! Errors as `{"error": {"code", "message", "remedy"}}`, with a `"field"` if one is to blame.
 
 use bellwether_member::{CallFailure, reason_of};
-use bellwether_schema::{CODE_HEADER, ErrorCode, JsonError, REMEDY_HEADER, split_remedy};
+use bellwether_schema::{
+    CODE_HEADER, ErrorCode, FIELD_HEADER, JsonError, REMEDY_HEADER, split_remedy,
+};
 use http::header::{ALLOW, RETRY_AFTER, UPGRADE, WWW_AUTHENTICATE};
 use http::{HeaderName, HeaderValue, Response, StatusCode};
 use serde_json::json;
@@ -18,12 +20,14 @@ pub struct ApiError {
     text: String,
     /// The remedy, if the error carries it separately from its text.
     remedy: Option<String>,
+    /// The field of the request that is wrong.
+    field: Option<Box<str>>,
     headers: Vec<(HeaderName, HeaderValue)>,
 }
 
 impl ApiError {
     pub fn new(code: ErrorCode, text: impl Into<String>) -> Self {
-        Self { code, text: text.into(), remedy: None, headers: Vec::new() }
+        Self { code, text: text.into(), remedy: None, field: None, headers: Vec::new() }
     }
 
     pub fn invalid(text: impl Into<String>) -> Self {
@@ -54,8 +58,11 @@ impl ApiError {
             "" => status.code().description(),
             text => text,
         };
-        let error =
-            Self { remedy: metadata(REMEDY_HEADER).map(str::to_owned), ..Self::new(code, text) };
+        let error = Self {
+            remedy: metadata(REMEDY_HEADER).map(str::to_owned),
+            field: metadata(FIELD_HEADER).map(Box::from),
+            ..Self::new(code, text)
+        };
         match metadata("retry-after") {
             Some(seconds) => error.with_header(RETRY_AFTER, seconds),
             None => error,
@@ -68,8 +75,11 @@ impl ApiError {
             remedy => (self.text.as_str(), remedy),
         };
         let remedy = remedy.unwrap_or(self.code.remedy());
-        json!({"error": {"code": self.code.name(), "message": message, "remedy": remedy}})
-            .to_string()
+        let mut error = json!({"code": self.code.name(), "message": message, "remedy": remedy});
+        if let Some(field) = &self.field {
+            error["field"] = json!(field);
+        }
+        json!({"error": error}).to_string()
     }
 
     pub fn into_response(self) -> Response<Body> {
@@ -103,7 +113,8 @@ impl ApiError {
 
 impl From<JsonError> for ApiError {
     fn from(error: JsonError) -> Self {
-        Self::invalid(error.to_string())
+        let field = if error.field.is_empty() { None } else { Some(error.field.as_str().into()) };
+        Self { field, ..Self::invalid(error.to_string()) }
     }
 }
 

@@ -66,12 +66,16 @@ pub fn refusal(rejection: Rejection) -> Error {
 
 pub fn rejected(rejection: &Rejection) -> Error {
     let text = rejection.text.clone();
-    match rejection.kind {
+    let error = match rejection.kind {
         RejectionKind::NotFound => Error::not_found(text),
         RejectionKind::AlreadyExists => Error::already_exists(text),
         RejectionKind::Conflict => Error::refused(text),
         RejectionKind::Invalid => Error::invalid(text),
         RejectionKind::Denied => Error::denied(text),
+    };
+    match rejection.field {
+        Some(field) => error.with_field(field),
+        None => error,
     }
 }
 

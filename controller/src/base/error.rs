@@ -3,9 +3,10 @@
 use std::fmt;
 use std::time::Duration;
 
+use bellwether_core::Rejection;
 use bellwether_member::CallFailure;
 use bellwether_proto::{ConvertError, REMOVED_KEY};
-use bellwether_schema::{CODE_HEADER, REMEDY_HEADER};
+use bellwether_schema::{CODE_HEADER, FIELD_HEADER, REMEDY_HEADER};
 use bellwether_types::vm::settings::SettingError;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::{Code, Status};
@@ -71,6 +72,8 @@ pub enum Detail {
     NodeRemoved,
     /// This release cannot read a backup's record of its VM.
     UnreadableRecord,
+    /// The name of the request's field that is wrong.
+    Field(&'static str),
 }
 
 macro_rules! constructors {
@@ -122,6 +125,10 @@ impl Error {
         self
     }
 
+    pub fn with_field(self, field: &'static str) -> Self {
+        self.with_detail(Detail::Field(field))
+    }
+
     /// Replaces the message and drops the cause, which could repeat it. The kind and the details stay.
     pub fn with_message(self, message: String) -> Self {
         let received = self.received.map(|status| {
@@ -168,6 +175,9 @@ impl Error {
                 Detail::UnreadableRecord => {
                     metadata.insert(UNREADABLE_KEY, word("true"));
                 }
+                Detail::Field(field) => {
+                    metadata.insert(FIELD_HEADER, word(field));
+                }
             }
         }
         status
@@ -177,6 +187,11 @@ impl Error {
 /// The error of a controller that cannot serve a request now and has not begun to execute it.
 pub fn not_started(reason: impl Into<String>) -> Error {
     Error::unavailable(reason).with_detail(Detail::NotStarted)
+}
+
+/// For `map_err`: blames an error on a field of the request.
+pub fn in_field(field: &'static str) -> impl Fn(Error) -> Error {
+    move |error| error.with_field(field)
 }
 
 /// Refuses a request with these problems, joined by semicolons.
@@ -226,7 +241,12 @@ impl From<SettingError> for Error {
 
 impl From<ConvertError> for Error {
     fn from(error: ConvertError) -> Self {
-        Status::from(error).into()
+        let field = match &error {
+            ConvertError::Spec(error) => Rejection::from(error.clone()).field,
+            _ => None,
+        };
+        let details = Vec::from_iter(field.map(Detail::Field));
+        Self { details, ..Status::from(error).into() }
     }
 }
 

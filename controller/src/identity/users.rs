@@ -7,7 +7,7 @@ use bellwether_proto::v1;
 use super::secret::random_text;
 use super::{IdentityApi, non_empty};
 use crate::base::commit::refusal;
-use crate::base::error::Error;
+use crate::base::error::{Error, in_field};
 use crate::base::view::grants_of;
 use crate::identity::Logins;
 
@@ -103,7 +103,13 @@ impl IdentityApi {
             _ => String::new(),
         };
         let password = if given.is_empty() { generated.as_str() } else { given };
-        let hash = self.controller.part::<Logins>().hasher.hash(password).await?;
+        let hash = self
+            .controller
+            .part::<Logins>()
+            .hasher
+            .hash(password)
+            .await
+            .map_err(in_field("password"))?;
         Ok((hash, generated))
     }
 }

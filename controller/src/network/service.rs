@@ -20,7 +20,7 @@ use bellwether_types::{Mac, NodeId};
 use super::nodes::{NetworkCache, attachments, configure_all, managers};
 use crate::base::commit::{change_profile, commit, refusal, require_catalog};
 use crate::base::controller::Controller;
-use crate::base::error::Error;
+use crate::base::error::{Error, in_field};
 use crate::base::files;
 use crate::scope::listing::{PAGES, run_listing, scan};
 use crate::scope::lookup::find_vm;
@@ -185,7 +185,7 @@ async fn new_overlay(
     let hosts = || managers(&state).filter_map(|node| known.networks.get(&node.id));
     let routes: Vec<Cidr> =
         hosts().flat_map(|host| &host.routes).filter_map(|it| it.parse().ok()).collect();
-    let subnet = choose_subnet(&state, &request.subnet, &routes)?;
+    let subnet = choose_subnet(&state, &request.subnet, &routes).map_err(in_field("subnet"))?;
     let link =
         hosts().map(|host| if host.link_mtu == 0 { ETHERNET_MTU } else { host.link_mtu }).min();
     let is_ipv6 = state.nodes.values().any(|node| node.address.contains(':'));
@@ -196,10 +196,15 @@ async fn new_overlay(
     if request.mtu > largest {
         let text =
             format!("the links between the nodes carry an MTU of at most {largest} with VXLAN");
-        return Err(Error::invalid(text));
+        return Err(Error::invalid(text).with_field("mtu"));
     }
     let mtu = if request.mtu == 0 { largest } else { request.mtu };
-    let overlay = Overlay::new(request.kind == "nat", subnet, range(&request.range)?, mtu);
+    let overlay = Overlay::new(
+        request.kind == "nat",
+        subnet,
+        range(&request.range).map_err(in_field("range"))?,
+        mtu,
+    );
     Ok(Overlay { filters_addresses: request.filter_addresses, ..overlay.map_err(refusal)? })
 }
 
@@ -246,7 +251,7 @@ pub async fn set_firewall(
     requester: &Requester,
     request: v1::SetFirewallRequest,
 ) -> Result<v1::Done, Error> {
-    let rules = parse_all(&request.rules)?;
+    let rules = parse_all(&request.rules).map_err(in_field("rules"))?;
     if request.vm.is_empty() {
         let name = request.network;
         change_network(controller, CatalogChange::SetFirewall { name: name.clone(), rules })

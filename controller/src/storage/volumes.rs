@@ -20,7 +20,7 @@ use crate::base::agents;
 use crate::base::agents::{outcome_unknown, within};
 use crate::base::commit::{commit, refusal, require_catalog};
 use crate::base::controller::Controller;
-use crate::base::error::Error;
+use crate::base::error::{Error, in_field};
 use crate::base::files::{self, CALL_TIMEOUT, Worker};
 use crate::base::rpc::BoxStream;
 use crate::scope::listing::{COMPLETE_LISTS, run_listing};
@@ -182,19 +182,22 @@ pub fn check_new_disk(
     scope: &Scope,
     disk: &v1::NewDisk,
 ) -> Result<Option<v1::Volume>, Error> {
-    check_size(disk.bytes).map_err(refusal)?;
+    check_size(disk.bytes).map_err(refusal).map_err(in_field("bytes"))?;
     if disk.image.is_empty() {
-        let no_size = || Error::invalid("an empty disk needs a size, such as 20G");
+        let no_size =
+            || Error::invalid("an empty disk needs a size, such as 20G").with_field("bytes");
         return if disk.bytes == 0 { Err(no_size()) } else { Ok(None) };
     }
-    let image = find_volume(controller, scope, VolumeKind::Image, &disk.image)?;
+    let image = find_volume(controller, scope, VolumeKind::Image, &disk.image)
+        .map_err(in_field("image"))?;
     if disk.bytes != 0 && disk.bytes < image.bytes {
         Err(Error::invalid(format!(
             "a disk of {} is smaller than the image {}, which has {}; give a larger size, or none",
             describe(disk.bytes),
             image.name,
             describe(image.bytes)
-        )))
+        ))
+        .with_field("bytes"))
     } else {
         Ok(Some(image))
     }

@@ -13,7 +13,7 @@ use bellwether_types::network::Cidr;
 use bellwether_types::text::excerpt;
 use serde_json::{Value, json};
 
-use crate::base::error::Error;
+use crate::base::error::{Error, in_field};
 
 const KEYS_MAX: usize = 32;
 const KEY_BYTES_MAX: usize = 16 << 10;
@@ -31,7 +31,7 @@ pub fn review(config: &mut v1::CloudInit) -> Result<Vec<String>, Error> {
     if ssh_keys::has_private_key(&text) {
         let text =
             "a private key was given as an SSH key; give its public key, usually a .pub file";
-        return Err(Error::invalid(text));
+        return Err(Error::invalid(text).with_field("ssh_keys"));
     }
     let mut warnings = Vec::from_iter(user_data::warning(&config.user_data));
     let keys = ssh_keys::parse(&text).into_iter().take(KEYS_MAX + 1).map(|key| {
@@ -97,7 +97,8 @@ fn interfaces(state: &State, vm: &Vm, config: &v1::CloudInit) -> Result<Vec<Valu
             (Some(_), Some((name, _))) => {
                 return Err(Error::invalid(format!(
                     "network {name} gives each NIC a fixed address by DHCP; omit the static address"
-                )));
+                ))
+                .with_field("address"));
             }
             (Some(subnet), None) => vec![subnet],
             (None, _) if index == 0 || overlay.is_some() => vec![json!({ "type": "dhcp" })],
@@ -111,7 +112,7 @@ fn interfaces(state: &State, vm: &Vm, config: &v1::CloudInit) -> Result<Vec<Valu
         interfaces.push(interface);
     }
     match fixed {
-        Some(_) => Err(Error::invalid("a static address needs a NIC")),
+        Some(_) => Err(Error::invalid("a static address needs a NIC").with_field("address")),
         None => Ok(interfaces),
     }
 }
@@ -141,17 +142,23 @@ fn static_subnet(config: &v1::CloudInit) -> Result<Option<Value>, Error> {
         return if gateway.is_empty() && dns.is_empty() {
             Ok(None)
         } else {
-            Err(Error::invalid("a gateway or DNS server needs a static address"))
+            Err(Error::invalid("a gateway or DNS server needs a static address")
+                .with_field("address"))
         };
     }
-    let cidr: Cidr = address.parse().map_err(Error::invalid)?;
+    let cidr: Cidr = address.parse().map_err(Error::invalid).map_err(in_field("address"))?;
     if !address.contains('/') {
         let text = format!("the address needs its prefix length, such as {address}/24");
-        return Err(Error::invalid(text));
+        return Err(Error::invalid(text).with_field("address"));
     }
     let mut others = dns.iter().chain(Some(gateway).filter(|gateway| !gateway.is_empty()));
     if let Some(bad) = others.find(|text| text.parse::<IpAddr>().is_err()) {
-        return Err(Error::invalid(format!("`{}` is not an IP address", excerpt(bad))));
+        let text = format!("`{}` is not an IP address", excerpt(bad));
+        return Err(Error::invalid(text).with_field(if dns.contains(bad) {
+            "dns"
+        } else {
+            "gateway"
+        }));
     }
     let kind = if cidr.address().is_ipv4() { "static" } else { "static6" };
     let mut subnet = json!({ "type": kind, "address": cidr.to_string(), "dns_nameservers": dns });
@@ -167,18 +174,21 @@ fn check(config: &v1::CloudInit) -> Result<(), Error> {
         text.len() <= len_max && !text.starts_with(['-', '.']) && text.chars().all(is_plain)
     };
     let is_key = |key: &String| key.len() <= KEY_BYTES_MAX && !key.contains(char::is_control);
-    let problem: String = if !is_name(&config.hostname, 253, "-.") {
-        "the host name may have up to 253 letters, digits, hyphens and dots".into()
+    let (field, problem): (_, String) = if !is_name(&config.hostname, 253, "-.") {
+        ("hostname", "the host name may have up to 253 letters, digits, hyphens and dots".into())
     } else if !is_name(&config.user, 32, "-._") {
-        "the user name may have up to 32 letters, digits, hyphens, dots and underscores".into()
+        (
+            "user",
+            "the user name may have up to 32 letters, digits, hyphens, dots and underscores".into(),
+        )
     } else if config.ssh_keys.len() > KEYS_MAX || !config.ssh_keys.iter().all(is_key) {
-        format!("give at most {KEYS_MAX} SSH keys, each one line of at most 16 KiB")
+        ("ssh_keys", format!("give at most {KEYS_MAX} SSH keys, each one line of at most 16 KiB"))
     } else if config.user_data.len() > USER_DATA_BYTES_MAX {
-        "the user data exceeds 256 KiB; compress it with gzip".into()
+        ("user_data", "the user data exceeds 256 KiB; compress it with gzip".into())
     } else {
         return Ok(());
     };
-    Err(Error::invalid(problem))
+    Err(Error::invalid(problem).with_field(field))
 }
 
 #[cfg(test)]

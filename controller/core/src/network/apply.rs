@@ -9,7 +9,7 @@ use bellwether_types::{Mac, NodeId, Ports, VmId};
 
 use super::{Network, Overlay, PortForward, no_network};
 use crate::apply::Applied;
-use crate::command::{Outcome, Rejection, RejectionKind};
+use crate::command::{Outcome, Rejection, RejectionKind, in_field};
 use crate::state::{State, Vm};
 use crate::storage::catalog::check_name;
 use crate::vm::hardware;
@@ -42,10 +42,10 @@ impl State {
     }
 
     fn check_new_network(&self, name: &str, new: &Network) -> Result<(), Rejection> {
-        check_name("network", name)?;
+        check_name("network", name).map_err(in_field("name"))?;
         if self.network(name).is_ok() {
             let text = format!("a network named {name} already exists");
-            return Err(Rejection::new(RejectionKind::AlreadyExists, text));
+            return Err(Rejection::name_taken(text));
         }
         if self.catalog.networks.len() >= NETWORKS_MAX {
             return Err(Rejection::conflict(format!("the limit is {NETWORKS_MAX} networks")));
@@ -58,10 +58,15 @@ impl State {
             }
         };
         if let Some((other, _)) = self.catalog.networks.iter().find(|(_, it)| clashes(it)) {
-            let what = if new.overlay.is_some() { "subnet" } else { "bridge and VLAN" };
+            let (what, field) = if new.overlay.is_some() {
+                ("subnet", "subnet")
+            } else {
+                ("bridge and VLAN", "bridge")
+            };
             return Err(Rejection::conflict(format!(
                 "network {other} already has that {what}; see `bell network show {other}`"
-            )));
+            ))
+            .with_field(field));
         }
         let is_inside = |address: &str| {
             let both = new.overlay.as_ref().zip(address.parse().ok());
@@ -72,7 +77,8 @@ impl State {
             Some(node) => Err(Rejection::conflict(format!(
                 "that subnet contains {}, the address of {}; choose one that your hosts do not use",
                 node.address, node.name
-            ))),
+            ))
+            .with_field("subnet")),
         }
     }
 
@@ -132,7 +138,7 @@ impl State {
             return Err(Rejection::invalid(format!(
                 "port {port} cannot be forwarded: give 1 to 65535, but no port that the hosts need for SSH, \
                  NFS or the cluster"
-            )));
+            )).with_field(if new.to_port == 0 { "to_port" } else { "port" }));
         }
         let overlays = self.catalog.networks.values().filter_map(|it| it.overlay.as_ref());
         let all: Vec<&PortForward> = overlays.flat_map(|overlay| &overlay.forwards).collect();
@@ -140,7 +146,8 @@ impl State {
             Some(old) => Err(Rejection::new(
                 RejectionKind::AlreadyExists,
                 format!("port {port} is already forwarded to VM {}", self.vm_name(old.vm)),
-            )),
+            )
+            .with_field("port")),
             None if all.len() < FORWARDS_MAX => Ok(()),
             None => Err(Rejection::conflict(format!("the limit is {FORWARDS_MAX} port forwards"))),
         }

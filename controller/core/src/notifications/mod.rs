@@ -19,7 +19,7 @@ use bellwether_types::VmId;
 use bellwether_types::text::excerpt;
 
 use crate::access::directories::{ServerSecret, check_ca, check_list, check_required, check_text};
-use crate::command::Rejection;
+use crate::command::{Rejection, in_field};
 use crate::state::{Event, Level, State};
 use crate::storage::catalog::check_name;
 
@@ -148,7 +148,7 @@ impl Notifications {
     /// Checks that a target can be stored under this name. The syntax of addresses is not checked here; the leader does
     /// that before it proposes the change.
     pub fn check(&self, name: &str, settings: &TargetSettings) -> Result<(), Rejection> {
-        check_name("notification target", name)?;
+        check_name("notification target", name).map_err(in_field("name"))?;
         check_ca(&settings.ca_pem)?;
         settings.channel.check()?;
         settings.filter.check()?;

@@ -53,7 +53,7 @@ impl State {
             next.spec.name = name;
         }
         if next.spec != vm.spec {
-            next.spec.validate().map_err(|error| Rejection::invalid(error.to_string()))?;
+            next.spec.validate()?;
         }
         let is_changed = next != *vm;
         let text = if next.spec.name == vm.spec.name {
@@ -100,7 +100,7 @@ impl State {
         let (mut next, hardware) = changed_at_once(vm, patch, hardware);
         self.check_rules(vm.id, &vm.spec.name, &next.rules)?;
         if next.spec != vm.spec {
-            next.spec.validate().map_err(|error| Rejection::invalid(error.to_string()))?;
+            next.spec.validate()?;
         }
         let grows = next.grow(&hardware)?;
         let changes = hardware::merged(&next, &next.changes, hardware)?;
@@ -112,7 +112,7 @@ impl State {
 
     /// Checks that a specification is valid, and that some node has the size and the CPU for it.
     fn check_runnable(&self, spec: &Spec) -> Result<(), Rejection> {
-        spec.validate().map_err(|error| Rejection::invalid(error.to_string()))?;
+        spec.validate()?;
         self.check_fits_somewhere(spec)?;
         self.check_model(spec)
     }

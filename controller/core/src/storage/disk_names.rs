@@ -3,7 +3,7 @@
 use super::catalog::{NAME_LEN_MAX, Volume, VolumeKind, VolumeState, check_name};
 use crate::apply::Applied;
 use crate::backup::Predecessors;
-use crate::command::{Outcome, Rejection, RejectionKind};
+use crate::command::{Outcome, Rejection, in_field};
 use crate::state::State;
 
 impl State {
@@ -13,7 +13,7 @@ impl State {
     }
 
     pub(crate) fn rename_disk(&mut self, at: u64, path: &str, name: String) -> Applied {
-        check_name("disk", &name)?;
+        check_name("disk", &name).map_err(in_field("name"))?;
         let gone = || Rejection::not_found("the disk was deleted; see `bell disk list`");
         let Volume { name: old, pool, .. } = self.ready_disk(path).ok_or_else(gone)?.clone();
         if old == name {
@@ -21,7 +21,7 @@ impl State {
         }
         if self.find_volume(VolumeKind::Disk, &name).is_some() {
             let text = format!("the disk {name} already exists; choose another name");
-            return Err(Rejection::new(RejectionKind::AlreadyExists, text));
+            return Err(Rejection::name_taken(text));
         }
         let text = format!("disk {old} was renamed to {name}");
         self.edit_volume(path, |disk| disk.name = name);

@@ -36,7 +36,7 @@ impl State {
     pub fn check_replica_vm(&self, vm: &Vm) -> Result<(), Rejection> {
         let Vm { id, spec, rules, .. } = vm;
         let id = *id;
-        spec.validate().map_err(|error| Rejection::invalid(error.to_string()))?;
+        spec.validate()?;
         self.check_name_free(&spec.name)?;
         if self.vms.contains_key(&id) {
             return Err(id_taken(vm));
@@ -71,7 +71,7 @@ impl State {
             None => Ok(()),
             Some(_) => {
                 let text = format!("a VM named {name} already exists");
-                Err(Rejection::new(RejectionKind::AlreadyExists, text))
+                Err(Rejection::name_taken(text))
             }
         }
     }
@@ -85,14 +85,15 @@ impl State {
             return Err(Rejection::invalid(format!(
                 "VM {} needs {needed_mib} MiB of memory, but the largest node among its possible owners has {largest} MiB",
                 spec.name
-            )));
+            )).with_field("memory_mib"));
         }
         let most = known.map(|node| node.vcpus).max();
         match most.filter(|most| *most < spec.vcpus) {
             Some(most) => Err(Rejection::invalid(format!(
                 "VM {} needs {} vCPUs, but the largest node among its possible owners has {most}",
                 spec.name, spec.vcpus
-            ))),
+            ))
+            .with_field("vcpus")),
             None => Ok(()),
         }
     }

@@ -119,5 +119,7 @@ async fn description(head: &Head) -> Result<Response<Body>, ApiError> {
 }
 
 fn no_such_path() -> ApiError {
-    ApiError::new(ErrorCode::NotFound, "the API has no such path; /api/v1/openapi.json lists them")
+    let text = "the API has no such path; check the names in it, and that the client is of the controller's release";
+    ApiError::new(ErrorCode::NotFound, text)
+        .with_header(http::header::LINK, "</api/v1/openapi.json>; rel=\"service-desc\"")
 }

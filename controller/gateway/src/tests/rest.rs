@@ -250,3 +250,22 @@ async fn each_page_has_its_own_nonce() {
     let missing = fixture(done).send("GET /assets/../../Cargo.toml", &[]).await;
     assert_eq!((missing.status, missing.header("x-content-type-options")), (404, "nosniff"));
 }
+
+#[tokio::test]
+async fn an_error_names_the_wrong_field_and_never_the_openapi_file() {
+    let it = fixture(|_| {
+        let mut status = Status::invalid_argument("it is no name");
+        status.metadata_mut().insert(bellwether_schema::FIELD_HEADER, "name".parse().unwrap());
+        failure(status)
+    });
+    for (path, body, field) in [
+        ("provision", "{}", json!("name")),
+        ("provision", r#"{"vm": {"spec": {"vcpus": 1.5}}}"#, json!("vm.spec.vcpus")),
+        ("provision", "[]", Value::Null),
+        ("nothing", "{}", Value::Null),
+    ] {
+        let error = it.send_json(&format!("POST /api/v1/{path}"), body).await.json["error"].take();
+        assert_eq!(error["field"], field, "{error}");
+        assert!(error["remedy"].is_string() && !error.to_string().contains("openapi"), "{error}");
+    }
+}

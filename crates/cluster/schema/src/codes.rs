@@ -28,7 +28,7 @@ macro_rules! codes {
 }
 
 codes! {
-    InvalidArgument "invalid_argument" 400 "correct the request, which /api/v1/openapi.json describes",
+    InvalidArgument "invalid_argument" 400 "correct that, and try again",
     OutOfRange "out_of_range" 400 "choose a value within the range",
     Unauthenticated "unauthenticated" 401 "log in, or send an API token as `Authorization: Bearer TOKEN`",
     PermissionDenied "permission_denied" 403 "ask an administrator for a role with this permission",

@@ -35,6 +35,8 @@ pub const CODE_HEADER: &str = "bellwether-code";
 /// key, [`split_remedy`] looks for a remedy in the error's message. With it, the whole message is the cause. The remedy
 /// must be a fixed text, because it is not filtered for information that the caller may not see.
 pub const REMEDY_HEADER: &str = "bellwether-remedy";
+/// The metadata key under which a gRPC error names the field of the request that is wrong.
+pub const FIELD_HEADER: &str = "bellwether-field";
 /// Metadata of a reply that was stored for an earlier request with the same idempotency key.
 pub const REPLAYED_HEADER: &str = "idempotency-replayed";
 

@@ -10,7 +10,7 @@ use std::fmt;
 
 use bellwether_types::text::{excerpt, needs_escape};
 
-use crate::command::Rejection;
+use crate::command::{Rejection, in_field};
 use crate::storage::catalog::check_name;
 
 pub const DIRECTORIES_MAX: usize = 16;
@@ -119,7 +119,7 @@ impl Directories {
 
     /// Checks that a directory can be stored under this name.
     pub fn check(&self, name: &str, new: &Directory) -> Result<(), Rejection> {
-        check_name("directory", name)?;
+        check_name("directory", name).map_err(in_field("name"))?;
         if name.contains(|it: char| it.is_ascii_uppercase()) {
             return Err(Rejection::invalid("write the name of a directory in lower case"));
         }

@@ -180,7 +180,7 @@ impl State {
 
     fn check_arriving_vm(&self, vm: &Vm) -> Result<(), Rejection> {
         let name = &vm.spec.name;
-        vm.spec.validate().map_err(|error| Rejection::invalid(error.to_string()))?;
+        vm.spec.validate()?;
         check_counter("epoch", vm.epoch.0.max(1))?;
         if self.check_name_free(name).is_err() {
             let text = format!(

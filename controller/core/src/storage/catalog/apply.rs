@@ -11,7 +11,7 @@ use super::{
     VolumeState, boot_files, check_name, is_low,
 };
 use crate::apply::{Applied, EventSubject};
-use crate::command::{Outcome, Rejection, RejectionKind};
+use crate::command::{Outcome, Rejection, in_field};
 use crate::state::{Index, Level, Place, State};
 
 impl State {
@@ -60,10 +60,10 @@ impl State {
 
     /// Checks that a storage of this name can be added at this path.
     pub fn check_new_storage(&self, name: &str, path: &Path) -> Result<(), Rejection> {
-        check_name("storage", name)?;
+        check_name("storage", name).map_err(in_field("name"))?;
         if self.storage(name).is_ok() {
             let text = format!("a storage named {name} already exists");
-            return Err(Rejection::new(RejectionKind::AlreadyExists, text));
+            return Err(Rejection::name_taken(text));
         }
         self.check_storage_path(path)
     }
@@ -221,7 +221,7 @@ impl State {
     pub fn check_new_volume(&self, volume: &Volume) -> Result<(), Rejection> {
         let kind = volume.kind.as_str();
         let name = &volume.name;
-        check_name(kind, name)?;
+        check_name(kind, name).map_err(in_field("name"))?;
         check_size(volume.bytes)?;
         if !volume.kind.is_named() {
             return Ok(());
@@ -230,7 +230,7 @@ impl State {
             Some((path, other)) if other.state == VolumeState::Creating => {
                 let text =
                     format!("the {kind} {name} already exists, and {}", self.being_created(path));
-                Err(Rejection::new(RejectionKind::AlreadyExists, text))
+                Err(Rejection::name_taken(text))
             }
             Some(_) => Err(exists(volume)),
             None => Ok(()),
@@ -393,5 +393,5 @@ pub fn check_size(bytes: u64) -> Result<(), Rejection> {
 fn exists(volume: &Volume) -> Rejection {
     let text =
         format!("the {} {} already exists; choose another name", volume.kind.as_str(), volume.name);
-    Rejection::new(RejectionKind::AlreadyExists, text)
+    Rejection::name_taken(text)
 }

@@ -5,7 +5,7 @@ use bellwether_types::VmId;
 use super::{CHECKPOINTS_MAX, Checkpoint, Taken, refuse_name};
 use crate::access::pools::Amounts;
 use crate::apply::Applied;
-use crate::command::{Outcome, Rejection, RejectionKind};
+use crate::command::{Outcome, Rejection};
 use crate::saga::transition::{Next, Transition};
 use crate::state::{Desired, Place, State, Vm};
 use crate::tasks::task::{Attempt, Step, StepEvent, TaskKind, TaskRequest};
@@ -56,7 +56,7 @@ impl State {
         if of_disks.is_some() || known.iter().any(|checkpoint| checkpoint.name == name) {
             let text =
                 format!("VM {vm_name} already has a checkpoint named {name}; choose another name");
-            return Err(Rejection::new(RejectionKind::AlreadyExists, text));
+            return Err(Rejection::name_taken(text));
         }
         if known.len() >= CHECKPOINTS_MAX {
             return Err(Rejection::conflict(format!(

@@ -53,7 +53,7 @@ impl State {
             return Err(self.busy(name, task));
         }
         let after_stop = changed(grown, &grown.changes).spec;
-        after_stop.validate().map_err(|error| Rejection::invalid(error.to_string()))?;
+        after_stop.validate()?;
         self.check_vm_quota(grown)?;
         let Some(node) = vm.runs_on().and_then(|node| self.nodes.get(&node)) else { return Ok(()) };
         // The index does not count a VM while a command changes it.

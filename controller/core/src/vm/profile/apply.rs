@@ -8,7 +8,7 @@ use bellwether_types::{Epoch, Mac, VmId};
 
 use super::{DiskCheckpoint, Profile, ProfileChange};
 use crate::apply::{Applied, EventSubject};
-use crate::command::{Outcome, Rejection, RejectionKind};
+use crate::command::{Outcome, Rejection};
 use crate::network::apply::{all_nics, check_rule_count};
 use crate::recovery::reverts::UNFINISHED_REVERT;
 use crate::state::{Desired, Level, Place, State, Vm};
@@ -254,7 +254,7 @@ impl State {
         {
             let text =
                 format!("VM {vm_name} already has a checkpoint named {name}; choose another name");
-            return Err(Rejection::new(RejectionKind::AlreadyExists, text));
+            return Err(Rejection::name_taken(text));
         }
         if vm.profile.checkpoints.len() < CHECKPOINTS_MAX {
             Ok(())

@@ -13,7 +13,7 @@ use bellwether_types::{Epoch, Mac, bind_settings};
 
 use super::monitor::{Monitor, Verdict};
 use crate::backup::{LastBackup, Restoring};
-use crate::command::Rejection;
+use crate::command::{Rejection, in_field};
 use crate::standby::FaultTolerance;
 use crate::storage::catalog::Finished;
 use crate::storage::disk_move::DiskMove;
@@ -213,8 +213,11 @@ impl Profile {
     pub fn edited(&self, edit: Edit) -> Result<Self, Rejection> {
         let mut next = self.clone();
         next.take_settings(&mut edit.setting_values());
-        change_pairs("tag", &mut next.tags, edit.set_tags, &edit.remove_tags)?;
-        change_pairs("value", &mut next.values, edit.set_values, &edit.remove_values)?;
+        change_pairs("tag", &mut next.tags, edit.set_tags, &edit.remove_tags)
+            .map_err(in_field("set_tags"))?;
+        change_pairs("value", &mut next.values, edit.set_values, &edit.remove_values)
+            .map_err(in_field("set_values"))?;
+        check_text("description", &next.description).map_err(in_field("description"))?;
         next.setting_values().check().map_err(|error| Rejection::invalid(error.to_string()))?;
         if let Some(monitor) = edit.monitor {
             monitor.check()?;

@@ -127,6 +127,7 @@ impl Schemas {
                 "code": {"type": "string", "description": "Stable. Later releases may add codes.", "examples": codes},
                 "message": {"type": "string", "description": "What went wrong."},
                 "remedy": {"type": "string", "description": "What to do about it."},
+                "field": {"type": "string", "description": "The field of the request that is wrong, if it is known: its path, or the end of that, such as `name` for `vm.spec.name`."},
             },
         });
         let body = json!({"type": "object", "required": ["error"], "properties": {"error": error}});

@@ -11,7 +11,7 @@ use bellwether_types::text::{excerpt, needs_escape};
 
 use super::{AuthChange, DESCRIPTION_BYTES_MAX, Session, User};
 use crate::apply::Applied;
-use crate::command::{Outcome, Rejection, RejectionKind};
+use crate::command::{Outcome, Rejection};
 use crate::state::State;
 
 const URL_BYTES_MAX: usize = 300;
@@ -110,7 +110,7 @@ fn check_name(kind: &str, name: &str) -> Result<(), Rejection> {
             "`{}` is not a valid {kind} name: use 1 to {NAME_LEN_MAX} letters, digits, dots, underscores and \
              hyphens, and begin with a letter or a digit",
             excerpt(name)
-        )))
+        )).with_field("name"))
     }
 }
 
@@ -120,7 +120,8 @@ fn check_description(text: &str) -> Result<(), Rejection> {
     } else {
         Err(Rejection::invalid(format!(
             "the description must be one line of at most {DESCRIPTION_BYTES_MAX} bytes"
-        )))
+        ))
+        .with_field("description"))
     }
 }
 
@@ -137,5 +138,5 @@ fn check_count(what: &str, count: usize, max: usize) -> Result<(), Rejection> {
 
 fn name_taken(kind: &str, name: &str) -> Rejection {
     let text = format!("the {kind} `{name}` already exists; choose another name");
-    Rejection::new(RejectionKind::AlreadyExists, text)
+    Rejection::name_taken(text)
 }

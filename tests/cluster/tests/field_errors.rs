@@ -1,0 +1,52 @@
+//! The refusals behind the console's common forms name the field that is wrong.
+
+use anyhow::{Result, ensure};
+use bellwether_cluster_tests::rest::Rest;
+use serde_json::{Value, json};
+
+use crate::pools::run;
+use crate::start_in_process;
+
+/// A request for a VM that is valid, except for `value` at `pointer`.
+fn new_vm(pointer: &str, value: Value) -> Value {
+    let spec = json!({"name": "new", "vcpus": 1, "memory_mib": 64, "disks": [{}]});
+    let mut request = json!({
+        "vm": {"spec": spec}, "new_disks": [{"bytes": 1 << 20}], "edit": {}, "cloud_init": {},
+    });
+    *request.pointer_mut(pointer).expect("the request has this field") = value;
+    request
+}
+
+#[tokio::test]
+async fn in_process_every_controller_names_the_wrong_field() -> Result<()> {
+    let cluster = start_in_process(3).await?;
+    run(cluster.bell(), "vm create web --memory 64M --kernel /k").await?;
+    let token = cluster.token("script", "admin").await?;
+    let (provision, policy) = ("POST /provision", "PUT /backup-policies/nightly");
+    let cases = [
+        (provision, new_vm("/vm/spec/name", json!("web")), "name"),
+        (provision, new_vm("/vm/spec/name", json!("a b")), "name"),
+        (provision, new_vm("/vm/spec/vcpus", json!(9999)), "vcpus"),
+        (provision, new_vm("/vm/spec/memory_mib", json!(63)), "memory_mib"),
+        (provision, new_vm("/new_disks/0/bytes", json!(0)), "bytes"),
+        (provision, new_vm("/edit", json!({"set_tags": {"a b": ""}})), "set_tags"),
+        (provision, new_vm("/edit", json!({"description": "a\nb"})), "description"),
+        (provision, new_vm("/cloud_init", json!({"user": "a b"})), "user"),
+        (
+            provision,
+            new_vm("/cloud_init", json!({"address": "10.0.0.1/8", "gateway": "x"})),
+            "gateway",
+        ),
+        (policy, json!({"schedule": "often"}), "schedule"),
+        (policy, json!({"schedule": "@daily", "vms": ["gone"]}), "vms"),
+        ("POST /networks", json!({"name": "a b", "kind": "bridge", "bridge": "br0"}), "name"),
+        ("POST /users", json!({"name": "ann", "password": "short"}), "password"),
+    ];
+    for (index, (line, body, field)) in cases.into_iter().enumerate() {
+        let rest = Rest::new(&cluster, 1 + index % 3)?.with_token(&token);
+        let (method, path) = line.split_once(' ').unwrap_or_default();
+        let reply = rest.send(method, &format!("/api/v1{path}"), Some(body)).await?;
+        ensure!(reply.json["error"]["field"] == field, "{line}, {field}: {reply:?}");
+    }
+    cluster.finish()
+}
