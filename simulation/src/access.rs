@@ -26,7 +26,7 @@ use crate::rng::Rng;
 
 const USER: &str = "ops";
 const ROLE: &str = "starter";
-const POOL: &str = "shop";
+pub const POOL: &str = "shop";
 const DIRECTORY: &str = "corp";
 const GROUP: &str = "staff@corp";
 const TARGET: &str = "chat";

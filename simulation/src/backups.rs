@@ -35,8 +35,17 @@ pub fn request(state: &State, rng: &mut Rng) -> Option<(&'static str, Change)> {
             let other = REPOSITORIES[rng.index(REPOSITORIES.len())].to_owned();
             let copy = (can_recover && other != name)
                 .then(|| SecondCopy { repository: other, keep: <_>::default() });
-            let settings =
-                PolicySettings { repository: name, vms, tags, copy, ..PolicySettings::default() };
+            let mut settings =
+                PolicySettings { repository: name, copy, ..PolicySettings::default() };
+            let can_be_wide = state.version >= version::WIDE_POLICIES;
+            if can_be_wide && rng.permille(250) {
+                settings.all_vms = true;
+            } else {
+                (settings.vms, settings.tags) = (vms, tags);
+                if can_be_wide && rng.permille(500) {
+                    settings.pools.insert(crate::access::POOL.into());
+                }
+            }
             (
                 "set-policy",
                 BackupChange::SetPolicy { name: POLICY.into(), settings, now: rng.next() },

@@ -341,6 +341,8 @@ impl Kind for Policy {
             Attribute("time_zone", Text, Zero),
             Attribute("vms", Set, Zero),
             Attribute("tags", Set, Zero),
+            Attribute("pools", Set, Zero),
+            Attribute("all_vms", Flag, Zero),
             Attribute("keep", Object(RETENTION), Zero),
             Attribute("bytes_per_s", Number, Zero),
             Attribute("together", Flag, Zero),
@@ -372,8 +374,16 @@ impl Kind for Policy {
         wanted: &Wanted<'_>,
         _: &mut Notes,
     ) -> Result<()> {
-        api.send("PUT", &path("backup-policies", &wanted.planned), &wanted.applied_to(actual))
-            .map(drop)
+        let mut policy = wanted.applied_to(actual);
+        // Release 0.3 refuses these fields even if they are empty.
+        if let Some(fields) = policy.as_object_mut() {
+            fields.retain(|name, value| match name.as_str() {
+                "all_vms" => *value == true,
+                "pools" => !items(value).is_empty(),
+                _ => true,
+            });
+        }
+        api.send("PUT", &path("backup-policies", &wanted.planned), &policy).map(drop)
     }
 
     fn delete(&self, api: &Api, actual: &Value, _: &Value) -> Result<Value> {

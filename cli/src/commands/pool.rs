@@ -54,7 +54,7 @@ async fn all(cluster: &Cluster) -> Result<Vec<v1::Pool>, Failure> {
     Ok(cluster.query("list the pools", &Subject::Cluster, call).await?.pools)
 }
 
-async fn get(cluster: &Cluster, name: &str) -> Result<v1::Pool, Failure> {
+pub async fn get(cluster: &Cluster, name: &str) -> Result<v1::Pool, Failure> {
     let request = v1::PoolRequest { name: name.to_owned() };
     let call = async |mut client: Pools| client.get_pool(request.clone()).await;
     cluster.query(&format!("find pool {name}"), &Subject::Cluster, call).await

@@ -212,7 +212,8 @@ pub fn policy(policy: &v1::BackupPolicy) -> String {
     sheet
         .add("Policy", &policy.name)
         .add("Repository", &policy.repository)
-        .add("VMs", policy.vms.join(", "))
+        .add("VMs", if policy.all_vms { "all".into() } else { policy.vms.join(", ") })
+        .add("Pools", policy.pools.join(", "))
         .add("Tags", policy.tags.join(", "))
         .add("Covers now", or_dash(&policy.covered.join(", ")))
         .add("Schedule", &policy.schedule)

@@ -119,6 +119,10 @@ pub const DIRECTORY_ACCOUNTS: u32 = 4;
 pub const SUPPLIED_CERTIFICATES: u32 = 4;
 /// From this version on, a webhook can have a login and headers.
 pub const WEBHOOK_HEADERS: u32 = 4;
+/// From this version on, a backup policy can cover all VMs, or those of pools.
+pub const WIDE_POLICIES: u32 = 4;
+/// From this version on, every leader understands the `query` of a search for VMs.
+pub const QUERIES: u32 = 4;
 /// From this version on, VMs can have machine revision 3.
 pub const THIRD_REVISION: u32 = 4;
 /// From this version on, a test failover records for how long it is kept, and exports are numbered.
@@ -241,6 +245,9 @@ impl Change {
                 | BackupChange::ClearDamage { .. },
             ) => READ_DAMAGE,
             Self::Backup(BackupChange::NoteDates { .. }) => MISDATED_BACKUPS,
+            Self::Backup(BackupChange::SetPolicy { settings, .. }) if settings.is_wide() => {
+                WIDE_POLICIES
+            }
             Self::Backup(change) if change.is_for_recovery() => BACKUP_RECOVERY,
             Self::Backup(change) if change.is_by_id() => BY_ID,
             Self::Notification(NotificationChange::Set { settings, .. })

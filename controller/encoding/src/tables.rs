@@ -130,7 +130,7 @@ message!(Secrets => Secrets { key, s3_access_key_id, s3_secret_access_key });
 message!(Policy => Policy { settings, backups, verifications, tests });
 message!(PolicySettings => PolicySettings {
     repository, vms, tags, schedule, time_zone, keep, bytes_per_s, verify_schedule, together, no_freeze, vm_ids,
-    copy, test_schedule, test_wait_s,
+    copy, test_schedule, test_wait_s, pools, all_vms,
 });
 message!(SecondCopy => SecondCopy { repository, keep });
 message!(RestoreTest => RestoreTest { backup, backup_at, at, error });

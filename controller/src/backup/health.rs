@@ -284,7 +284,7 @@ impl Probes {
             return Err(Unrestorable::Elsewhere { site: state.site_name(replication.peer) });
         }
         let all = state.backups.policies.iter();
-        let policies = Vec::from_iter(all.filter(|(_, policy)| policy.settings.covers(vm)));
+        let policies = Vec::from_iter(all.filter(|(_, policy)| policy.settings.covers(state, vm)));
         // Of a backup and its copies, one that can be restored is enough.
         let is_sound = |name: &str| {
             let known = state.backups.repositories.get(name);

@@ -404,7 +404,8 @@ fn groups(state: &State, settings: &PolicySettings) -> (Vec<Vec<VmId>>, Vec<Stri
     // At a recovery site, a policy may only be waiting for VMs to arrive.
     let mut replicas = state.dr.replications.values().flat_map(|it| &it.vms);
     let awaits_vms = replicas.any(|(id, vm)| vm.has_policy_at_peer || settings.vm_ids.contains(id));
-    if covered.is_empty() && problems.is_empty() && !awaits_vms {
+    // A tag may be misspelt, but a pool exists, and may be empty.
+    if covered.is_empty() && problems.is_empty() && !awaits_vms && !settings.is_wide() {
         problems.push("no VM has any of its tags".into());
     }
     if let Err(error) = schedule::time_zone(&settings.time_zone) {
@@ -483,6 +484,15 @@ mod tests {
         assert_eq!(Vec::from_iter(outdated_by_recovery(&state)), ["nas"]);
         state.version = ADOPTION;
         assert!(outdated_by_recovery(&state).is_empty(), "the recovery has requested the listing");
+    }
+
+    #[test]
+    fn an_empty_pool_is_no_failure_unlike_a_tag_that_no_vm_has() {
+        let (state, dev) = (cluster(&[(1, "app")]), BTreeSet::from(["dev".to_owned()]));
+        let of_pool = PolicySettings { pools: dev.clone(), ..Default::default() };
+        assert_eq!(groups(&state, &of_pool), (vec![], vec![]));
+        let of_tag = PolicySettings { tags: dev, ..Default::default() };
+        assert_eq!(groups(&state, &of_tag).1, ["no VM has any of its tags"]);
     }
 
     #[test]

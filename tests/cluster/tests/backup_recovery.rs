@@ -267,6 +267,24 @@ async fn a_policy_prunes_no_backup_of_a_vm_that_it_does_not_cover() -> Result<()
     site.bell("backup policy set nightly --vm db --schedule @yearly --keep-last 1").await?;
     run_twice().await?;
     assert_eq!((site.list("web").await?.len(), site.list("db").await?.len()), (2, 1));
+
+    site.bell("pool create team").await?;
+    site.bell("backup policy set nightly --pool team --schedule @yearly --keep-last 1").await?;
+    site.refused("pool delete team --yes", "backup policy nightly covers it").await?;
+    run_twice().await?;
+    assert_eq!((site.list("web").await?.len(), site.list("db").await?.len()), (2, 1));
+    site.bell("pool add team web").await?;
+    ensure!(site.status("web").await?["policies"] == json!(["nightly"]));
+    ensure!(site.status("db").await?["policies"] == json!([]));
+    run_twice().await?;
+    assert_eq!((site.list("web").await?.len(), site.list("db").await?.len()), (1, 1));
+
+    let file = site.cluster.root().join("policy.toml");
+    let policy = "name = 'nightly'\nschedule = '@yearly'\nall_vms = true\nkeep = { last = 2 }";
+    fs::write(&file, format!("[[backup_policies]]\n{policy}"))?;
+    site.bell(&format!("apply -f {} --yes", file.display())).await?;
+    run_twice().await?;
+    assert_eq!((site.list("web").await?.len(), site.list("db").await?.len()), (2, 2));
     drop(subjects);
     site.finish().await
 }

@@ -120,7 +120,9 @@ fn the_upgrade_binds_policies_and_filters_to_the_vms_that_they_selected() {
     assert_eq!(nightly.vms, ["gone".to_owned()].into());
     let covered = |state: &State, policy: &str| {
         let settings = &state.backups.policies[policy].settings;
-        BTreeSet::from_iter(state.vms.values().filter(|vm| settings.covers(vm)).map(|vm| vm.id))
+        BTreeSet::from_iter(
+            state.vms.values().filter(|vm| settings.covers(state, vm)).map(|vm| vm.id),
+        )
     };
     for policy in ["nightly", "tagged"] {
         assert_eq!(covered(&after, policy), covered(&before, policy), "{policy}");

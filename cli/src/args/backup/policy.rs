@@ -41,9 +41,9 @@ pub enum BackupPolicyCommand {
 /// `bell event list`.
 #[derive(Args, Debug)]
 #[command(
-    group = ArgGroup::new("covered").args(["vms", "tags"]).required(true).multiple(true),
+    group = ArgGroup::new("covered").args(["vms", "tags", "pools", "all_vms"]).required(true).multiple(true),
     after_help = "Examples:\n  \
-    bell backup policy set nightly --repo nas --tag backup --schedule '30 2 * * *' \\\n    \
+    bell backup policy set nightly --repo nas --all-vms --schedule '30 2 * * *' \\\n    \
     --keep-daily 7 --keep-weekly 4 --keep-monthly 12 --verify-schedule @weekly\n  \
     bell backup policy set shop --vm db-1 web-1 --together --schedule @hourly --keep-last 24 \\\n    \
     --copy-to offsite --copy-keep daily=30,monthly=12 --test-schedule @weekly"
@@ -60,6 +60,12 @@ pub struct BackupPolicyArgs {
     /// Cover the VMs that have any of these tags at the time of a run
     #[arg(long = "tag", value_name = "KEY[=VALUE]", num_args = 1.., value_parser = parse::tag_filter)]
     pub tags: Vec<String>,
+    /// Cover the VMs that are in these pools at the time of a run
+    #[arg(long = "pool", value_name = "POOL", num_args = 1.., value_delimiter = ',', value_parser = parse::name)]
+    pub pools: Vec<String>,
+    /// Cover every VM, including those that are created later
+    #[arg(long, conflicts_with_all = ["vms", "tags", "pools"])]
+    pub all_vms: bool,
     /// When to run: a cron expression in quotes ('MINUTE HOUR DAY MONTH WEEKDAY'), or @hourly, @daily, @weekly or
     /// @monthly
     #[arg(long, value_name = "CRON")]

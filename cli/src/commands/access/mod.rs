@@ -62,14 +62,15 @@ fn roles(grants: &[v1::RoleGrant]) -> String {
     }
 }
 
-/// Refuses features whose fields a leader of release 0.2 would silently ignore.
-pub async fn require_version_3(
+/// Refuses features whose fields a leader would silently ignore below this cluster version.
+pub async fn require_version(
     cluster: &Cluster,
+    version: u32,
     features: &str,
     are_used: bool,
 ) -> Result<(), Failure> {
-    if are_used && current_session(cluster).await?.cluster_version < 3 {
-        let message = format!("{features} need cluster version 3");
+    if are_used && current_session(cluster).await?.cluster_version < version {
+        let message = format!("{features} need cluster version {version}");
         return Err(
             Failure::new(crate::exit::Exit::Conflict, message).remedy("upgrade all controllers")
         );

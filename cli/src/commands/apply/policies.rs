@@ -10,8 +10,9 @@ use serde::Deserialize;
 use super::file::{Presence, Wanted, about};
 use super::step::{Step, Work};
 use crate::client::Cluster;
-use crate::commands::access::require_version_3;
+use crate::commands::access::require_version;
 use crate::commands::backup::{policy, repository, retention};
+use crate::commands::pool;
 use crate::exit::Failure;
 use crate::output::escape;
 use crate::parse::{self, NameError, SizeError, TimeError};
@@ -28,6 +29,8 @@ pub struct PolicyEntry {
     repository: String,
     vms: BTreeSet<String>,
     tags: BTreeSet<String>,
+    pools: BTreeSet<String>,
+    all_vms: bool,
     schedule: String,
     time_zone: Option<String>,
     keep: Keep,
@@ -54,8 +57,10 @@ struct Keep {
 /// Why an entry does not describe a policy.
 #[derive(Debug, thiserror::Error)]
 enum EntryError {
-    #[error("give `schedule`, and `vms` or `tags`")]
+    #[error("give `schedule`, and `vms`, `tags`, `pools` or `all_vms`")]
     Incomplete,
+    #[error("`all_vms` covers every VM; leave out `vms`, `tags` and `pools`")]
+    MoreThanAll,
     #[error("`{key}` needs `{needed}`")]
     KeyNeeded { key: &'static str, needed: &'static str },
     #[error(transparent)]
@@ -104,7 +109,10 @@ pub async fn plan(cluster: &Cluster, wanted: &Wanted) -> Result<Vec<Step>, Failu
         return Ok(Vec::new());
     }
     let are_used = entries.iter().any(|it| !it.copy_to.is_empty() || !it.test_schedule.is_empty());
-    require_version_3(cluster, "copies and restore tests", are_used).await?;
+    require_version(cluster, 3, "copies and restore tests", are_used).await?;
+    let is_wide = entries.iter().any(|it| it.all_vms || !it.pools.is_empty());
+    require_version(cluster, 4, "`all_vms` and `pools`", is_wide).await?;
+    check_pools(cluster, entries).await?;
     let existing = policy::all(cluster).await?;
     let repositories = if are_used { repository::all(cluster).await? } else { Vec::new() };
     let mut steps = Vec::new();
@@ -125,6 +133,15 @@ pub async fn plan(cluster: &Cluster, wanted: &Wanted) -> Result<Vec<Step>, Failu
         );
     }
     Ok(steps)
+}
+
+async fn check_pools(cluster: &Cluster, entries: &[PolicyEntry]) -> Result<(), Failure> {
+    for entry in entries.iter().filter(|it| it.state == Presence::Present) {
+        for name in &entry.pools {
+            pool::get(cluster, name).await.map_err(|failure| about(KIND, &entry.name, failure))?;
+        }
+    }
+    Ok(())
 }
 
 /// The step that makes a backup policy match `entry`, if one is needed. `vms` are the names of the VMs in the applied
@@ -158,6 +175,8 @@ fn step(
             .clone(),
         vms: entry.vms.iter().cloned().collect(),
         tags: entry.tags.iter().map(|tag| parse::tag_filter(tag)).collect::<Result<_, _>>()?,
+        pools: entry.pools.iter().cloned().collect(),
+        all_vms: entry.all_vms,
         schedule: entry.schedule.clone(),
         time_zone: parse::time_zone(entry.time_zone.as_deref().unwrap_or(DEFAULT_TIME_ZONE))?,
         keep: Some(retention(entry.keep)),
@@ -196,8 +215,12 @@ fn step(
 }
 
 fn check_keys(entry: &PolicyEntry) -> Result<(), EntryError> {
-    if entry.schedule.is_empty() || (entry.vms.is_empty() && entry.tags.is_empty()) {
+    let has_selectors = !(entry.vms.is_empty() && entry.tags.is_empty() && entry.pools.is_empty());
+    if entry.schedule.is_empty() || !(has_selectors || entry.all_vms) {
         return Err(EntryError::Incomplete);
+    }
+    if entry.all_vms && has_selectors {
+        return Err(EntryError::MoreThanAll);
     }
     if entry.copy_keep.is_some() && entry.copy_to.is_empty() {
         return Err(EntryError::KeyNeeded { key: "copy_keep", needed: "copy_to" });

@@ -8,7 +8,7 @@ use super::{invalid_tz, retention, time_zone};
 use crate::args::{BackupPolicyArgs, BackupPolicyCommand};
 use crate::client::{BackupRecovery, Backups, Cluster};
 use crate::commands::Session;
-use crate::commands::access::require_version_3;
+use crate::commands::access::require_version;
 use crate::exit::{Exit, Failure, Subject};
 use crate::output::{ToJson, backup as view, escape};
 
@@ -73,6 +73,8 @@ async fn set(session: &Session<'_>, args: BackupPolicyArgs) -> Result<(), Failur
         repository: args.repo.repo.unwrap_or_default(),
         vms: args.vms,
         tags: args.tags,
+        pools: args.pools,
+        all_vms: args.all_vms,
         schedule: args.schedule,
         time_zone: time_zone(session, args.time_zone)?,
         keep: args.keep.retention(),
@@ -87,7 +89,9 @@ async fn set(session: &Session<'_>, args: BackupPolicyArgs) -> Result<(), Failur
         ..Default::default()
     };
     let are_used = !request.copy_to.is_empty() || !request.test_schedule.is_empty();
-    require_version_3(&session.cluster()?, "copies and restore tests", are_used).await?;
+    require_version(&session.cluster()?, 3, "copies and restore tests", are_used).await?;
+    let is_wide = request.all_vms || !request.pools.is_empty();
+    require_version(&session.cluster()?, 4, "--all-vms and --pool", is_wide).await?;
     confirm_retention(session, &request, args.yes).await?;
     let call = async |mut client: Backups| client.set_backup_policy(request.clone()).await;
     let policy = session.cluster()?.change(&what, &Subject::Backup, call).await?;

@@ -9,7 +9,7 @@ use super::secrets;
 use crate::args::{BackupRepoCommand, RepoAccessArgs};
 use crate::client::{BackupRecovery, Backups, Cluster};
 use crate::commands::Session;
-use crate::commands::access::require_version_3;
+use crate::commands::access::require_version;
 use crate::exit::{Exit, Failure, Subject};
 use crate::output::{ToJson, backup as view, escape};
 
@@ -68,7 +68,7 @@ async fn add(
             &question,
             "leave out --lock",
         )?;
-        require_version_3(&session.cluster()?, "locks", true).await?;
+        require_version(&session.cluster()?, 3, "locks", true).await?;
         location.lock_s = lock_s.try_into().unwrap_or(u32::MAX);
     }
     let request = v1::AddRepositoryRequest {

@@ -8,7 +8,7 @@ use bellwether_schema::to_json;
 use serde_json::json;
 
 use crate::client::{Cluster, Encryption};
-use crate::commands::access::require_version_3;
+use crate::commands::access::require_version;
 use crate::commands::cluster::member_failure;
 use crate::commands::{Session, check_path};
 use crate::exit::{Exit, Failure, Subject};
@@ -16,7 +16,7 @@ use crate::output::{Table, escape};
 
 /// A leader of an earlier release would ignore a request to encrypt, and create a plain disk.
 pub async fn require_encryption(cluster: &Cluster, is_wanted: bool) -> Result<(), Failure> {
-    require_version_3(cluster, "encrypted disks and given recovery keys", is_wanted).await
+    require_version(cluster, 3, "encrypted disks and given recovery keys", is_wanted).await
 }
 
 pub async fn check(session: &Session<'_>) -> Result<(), Failure> {

@@ -96,7 +96,7 @@ pub fn is_revised(edit: &v1::EditVmRequest) -> bool {
 /// Refuses settings that a leader of release 0.2 would silently ignore.
 pub async fn require_revisions(cluster: &Cluster, are_used: bool) -> Result<(), Failure> {
     let features = "--os, Secure Boot, monitors, fault tolerance and machine revisions";
-    crate::commands::access::require_version_3(cluster, features, are_used).await
+    crate::commands::access::require_version(cluster, 3, features, are_used).await
 }
 
 /// Converts a disk argument to the disk in an API request, looking up a managed disk by its name. The path is empty if

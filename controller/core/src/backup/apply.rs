@@ -13,7 +13,7 @@ use super::{
     Secrets,
 };
 use crate::apply::{Applied, EventSubject};
-use crate::command::{Outcome, Rejection, RejectionKind};
+use crate::command::{Outcome, Rejection, RejectionKind, in_field};
 use crate::state::{Level, State, Vm};
 use crate::storage::catalog::{VolumeKind, VolumeState, check_name};
 use crate::version::BY_ID;
@@ -122,11 +122,13 @@ impl State {
 
     /// Checks that a repository can be added. Its ID may still be empty.
     pub fn check_new_repository(&self, name: &str, new: &Repository) -> Result<(), Rejection> {
-        check_name("repository", name)?;
+        check_name("repository", name).map_err(in_field("name"))?;
         new.check()?;
         let all = &self.backups.repositories;
+        if all.contains_key(name) {
+            return Err(Rejection::name_taken(format!("a repository named {name} already exists")));
+        }
         let taken = match all.iter().find(|(_, known)| known.id == new.id) {
-            _ if all.contains_key(name) => format!("a repository named {name} already exists"),
             Some((other, _)) => format!("the cluster already has this repository, as {other}"),
             None if all.len() < REPOSITORIES_MAX => return Ok(()),
             None => {
@@ -348,8 +350,11 @@ impl State {
     }
 
     fn set_policy(&mut self, at: u64, name: String, settings: PolicySettings, now: u64) -> Applied {
-        check_name("policy", &name)?;
+        check_name("policy", &name).map_err(in_field("name"))?;
         settings.check()?;
+        for pool in &settings.pools {
+            self.pools.get(pool).map_err(in_field("pools"))?;
+        }
         settings.repositories().try_for_each(|name| self.check_repository_known(name))?;
         let all = &mut self.backups.policies;
         let done = match all.get(&name) {
@@ -495,7 +500,7 @@ impl State {
         }
         vm.spec.options.hardware = hardware;
         vm.spec.ext.restore(ext);
-        vm.spec.validate().map_err(|error| Rejection::invalid(error.to_string()))?;
+        vm.spec.validate()?;
         crate::vm::hardware::drives::check_nvram(&vm.spec)?;
         vm.profile.restoring = restoring;
         vm.profile.reverting = None;
@@ -562,12 +567,15 @@ impl State {
         }
     }
 
-    /// Checks the invariants: nothing refers to a removed repository, and a VM that is being restored still has the
-    /// disks that are being filled.
+    /// Checks the invariants: nothing refers to a removed repository or pool, and a VM that is being restored still has
+    /// the disks that are being filled.
     pub(crate) fn check_backups(&self) -> Result<(), Rejection> {
         let of_policies = self.backups.policies.values().flat_map(|it| it.settings.repositories());
         let of_vms = self.vms.values().flat_map(|vm| vm.profile.last_backups.keys());
         of_policies.chain(of_vms).try_for_each(|name| self.check_repository_known(name))?;
+        for pool in self.backups.policies.values().flat_map(|it| &it.settings.pools) {
+            self.pools.get(pool)?;
+        }
         self.restoring().try_for_each(|(vm, _)| self.check_restoring(vm))
     }
 }

@@ -17,10 +17,10 @@ use bellwether_types::VmId;
 use bellwether_types::text::excerpt;
 
 use super::{GROUP_MAX, TEXT_BYTES_MAX, is_line};
-use crate::command::Rejection;
+use crate::command::{Rejection, in_field};
 use crate::state::{State, Vm};
 
-/// The most VMs that one policy can select. The same limit applies to its tags.
+/// The most VMs that one policy can select. The same limit applies to its tags, and to its pools.
 pub const SELECTORS_MAX: usize = 256;
 /// A run that begins more than this long after its scheduled time counts as missed.
 pub const LATENESS_MS_MAX: u64 = 30_000;
@@ -46,6 +46,10 @@ pub struct PolicySettings {
     /// The selected VM names that have not been resolved to IDs yet; see `references.rs`.
     pub vms: BTreeSet<String>,
     pub tags: BTreeSet<String>,
+    /// These pools exist: a pool cannot be deleted while a policy covers it.
+    pub pools: BTreeSet<String>,
+    /// If it is set, nothing else selects VMs.
+    pub all_vms: bool,
     pub schedule: String,
     pub time_zone: String,
     pub keep: Retention,
@@ -133,6 +137,19 @@ pub fn check_test_wait(wait_s: u32) -> Result<(), Rejection> {
     Ok(())
 }
 
+fn check_line(text: &str) -> Result<(), Rejection> {
+    if is_line(text) {
+        return Ok(());
+    }
+    let text = excerpt(text);
+    Err(Rejection::invalid(format!("`{text}` is not one line of at most {TEXT_BYTES_MAX} bytes")))
+}
+
+/// Whether a test has created the VM, and will delete it. Nothing would ever prune its backups.
+fn is_temporary(state: &State, vm: &Vm) -> bool {
+    vm.profile.test_task.is_some() || state.dr.tests.values().any(|test| test.vms.contains(&vm.id))
+}
+
 impl PolicySettings {
     /// The repository of its backups, and that of their copies.
     pub fn repositories(&self) -> impl Iterator<Item = &String> {
@@ -143,44 +160,75 @@ impl PolicySettings {
         self.copy.is_some() || !self.test_schedule.is_empty() || self.test_wait_s > 0
     }
 
-    pub(crate) fn check(&self) -> Result<(), Rejection> {
-        let selectors = || self.vms.iter().chain(&self.tags);
-        let mut texts = selectors().chain([
-            &self.schedule,
-            &self.verify_schedule,
-            &self.test_schedule,
-            &self.time_zone,
-        ]);
-        let vms = self.vm_ids.len() + self.vms.len();
-        let problem = if vms == 0 && self.tags.is_empty() {
-            "a policy needs at least one VM or tag".to_owned()
-        } else if vms.max(self.tags.len()) > SELECTORS_MAX {
-            format!("a policy can name at most {SELECTORS_MAX} VMs and {SELECTORS_MAX} tags")
-        } else if self.together && vms > GROUP_MAX {
-            format!("at most {GROUP_MAX} VMs can be backed up together")
-        } else if selectors().any(|it| it.is_empty() || it.starts_with('=')) {
-            "a policy's VM names and tag keys must not be empty".to_owned()
-        } else if let Some(text) = texts.find(|text| !is_line(text)) {
-            format!("`{}` is not one line of at most {TEXT_BYTES_MAX} bytes", excerpt(text))
-        } else if self.copy.as_ref().is_some_and(|it| it.repository == self.repository) {
-            "a policy must copy its backups to another repository than its own".to_owned()
-        } else {
-            check_test_wait(self.test_wait_s)?;
-            self.copy.iter().try_for_each(|it| it.keep.check())?;
-            return self.keep.check();
-        };
-        Err(Rejection::invalid(problem))
+    /// Whether it covers all VMs or whole pools.
+    pub fn is_wide(&self) -> bool {
+        self.all_vms || !self.pools.is_empty()
     }
 
-    pub fn covers(&self, vm: &Vm) -> bool {
-        self.vm_ids.contains(&vm.id)
+    pub(crate) fn check(&self) -> Result<(), Rejection> {
+        self.check_selectors()?;
+        check_line(&self.schedule).map_err(in_field("schedule"))?;
+        check_line(&self.verify_schedule).map_err(in_field("verify_schedule"))?;
+        check_line(&self.test_schedule).map_err(in_field("test_schedule"))?;
+        check_line(&self.time_zone).map_err(in_field("time_zone"))?;
+        if let Some(copy) = &self.copy {
+            if copy.repository == self.repository {
+                let text = "a policy must copy its backups to another repository than its own";
+                return Err(Rejection::invalid(text).with_field("copy_to"));
+            }
+            copy.keep.check().map_err(in_field("copy_keep"))?;
+        }
+        check_test_wait(self.test_wait_s).map_err(in_field("test_wait_s"))?;
+        self.keep.check().map_err(in_field("keep"))
+    }
+
+    fn check_selectors(&self) -> Result<(), Rejection> {
+        let vms = self.vm_ids.len() + self.vms.len();
+        let counts = [("vms", vms), ("tags", self.tags.len()), ("pools", self.pools.len())];
+        let has_selectors = counts.iter().any(|(_, count)| *count > 0);
+        if self.all_vms && has_selectors {
+            let text = "a policy for all VMs takes no VMs, tags or pools; leave them out";
+            return Err(Rejection::invalid(text).with_field("all_vms"));
+        }
+        if !self.all_vms && !has_selectors {
+            let text =
+                "a policy needs at least one VM or tag, or a pool; give one, or cover all VMs";
+            return Err(Rejection::invalid(text).with_field("vms"));
+        }
+        if let Some((field, _)) = counts.iter().find(|(_, count)| *count > SELECTORS_MAX) {
+            let text = format!(
+                "a policy can name at most {SELECTORS_MAX} VMs, and as many tags and pools; give fewer, or cover \
+                 all VMs"
+            );
+            return Err(Rejection::invalid(text).with_field(field));
+        }
+        if self.together && vms > GROUP_MAX {
+            let text = format!("at most {GROUP_MAX} VMs can be backed up together");
+            return Err(Rejection::invalid(text).with_field("together"));
+        }
+        for (field, selectors) in [("vms", &self.vms), ("tags", &self.tags)] {
+            for selector in selectors {
+                if selector.is_empty() || selector.starts_with('=') {
+                    let text = "a policy's VM names and tag keys must not be empty";
+                    return Err(Rejection::invalid(text).with_field(field));
+                }
+                check_line(selector).map_err(in_field(field))?;
+            }
+        }
+        Ok(())
+    }
+
+    pub fn covers(&self, state: &State, vm: &Vm) -> bool {
+        let is_included = self.all_vms || self.pools.contains(&vm.profile.pool);
+        (is_included && !is_temporary(state, vm))
+            || self.vm_ids.contains(&vm.id)
             || self.vms.contains(&vm.spec.name)
             || self.tags.iter().any(|tag| vm.profile.has_tag(tag))
     }
 
     /// The VMs that the policy covers, in the order of their names.
     pub fn covered_vms<'a>(&self, state: &'a State) -> Vec<&'a Vm> {
-        state.vms_after("").filter(|vm| self.covers(vm)).collect()
+        state.vms_after("").filter(|vm| self.covers(state, vm)).collect()
     }
 
     pub fn schedule_of(&self, job: PolicyJob) -> &str {

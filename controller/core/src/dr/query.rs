@@ -275,7 +275,8 @@ impl State {
         let uncovered = || replication.vms.iter().filter(|(_, vm)| !vm.has_policy_at_peer);
         let vms = || uncovered().filter_map(|(id, _)| self.vms.get(id));
         let policies = self.backups.policies.iter();
-        let covering = policies.filter(|(_, policy)| vms().any(|vm| policy.settings.covers(vm)));
+        let covering =
+            policies.filter(|(_, policy)| vms().any(|vm| policy.settings.covers(self, vm)));
         let warning = |(name, _)| {
             format!(
                 "backup policy {name} skips the VMs of {} while they are at site {}; they need a policy there",
@@ -287,7 +288,7 @@ impl State {
     }
 
     pub fn has_backup_policy(&self, vm: &Vm) -> bool {
-        self.backups.policies.values().any(|policy| policy.settings.covers(vm))
+        self.backups.policies.values().any(|policy| policy.settings.covers(self, vm))
     }
 
     /// The cause and the remedy, if only the other site has a backup policy for a VM and nobody has accepted that. `vm`

@@ -1,5 +1,6 @@
 //! Backup repositories, policies and restores.
 
+mod coverage;
 mod identity;
 
 use bellwether_types::capability::{BACKUPS, CAPTURE};

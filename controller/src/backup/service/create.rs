@@ -163,7 +163,7 @@ fn vm_backup_status(controller: &Controller, state: &State, vm: &Vm) -> v1::VmBa
         status.consistency.clone_from(&last.consistency);
     }
     for (name, policy) in &state.backups.policies {
-        if policy.settings.covers(vm) {
+        if policy.settings.covers(state, vm) {
             status.policies.push(name.clone());
         }
     }

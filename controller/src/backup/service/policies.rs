@@ -15,7 +15,7 @@ use crate::backup::{self, repository, schedule};
 use crate::base::clock::wall_ms;
 use crate::base::commit::require_catalog;
 use crate::base::controller::Controller;
-use crate::base::error::Error;
+use crate::base::error::{Error, in_field};
 use crate::scope::listing::{COMPLETE_LISTS, run_listing, scan};
 use crate::scope::lookup::find_vm;
 use crate::scope::{Requester, Scope};
@@ -26,12 +26,14 @@ pub(super) async fn set_backup_policy(
     wanted: v1::BackupPolicy,
 ) -> Result<v1::BackupPolicy, Error> {
     require_catalog(controller)?;
-    let zone = schedule::time_zone(&wanted.time_zone)?;
+    let zone = schedule::time_zone(&wanted.time_zone).map_err(in_field("time_zone"))?;
     let now = wall_ms();
-    schedule::check(&wanted.schedule, &zone, now)?;
-    for optional in [&wanted.verify_schedule, &wanted.test_schedule] {
+    schedule::check(&wanted.schedule, &zone, now).map_err(in_field("schedule"))?;
+    for (field, optional) in
+        [("verify_schedule", &wanted.verify_schedule), ("test_schedule", &wanted.test_schedule)]
+    {
         if !optional.is_empty() {
-            schedule::check(optional, &zone, now)?;
+            schedule::check(optional, &zone, now).map_err(in_field(field))?;
         }
     }
     let copy_keep = repository::retention(wanted.copy_keep);
@@ -39,14 +41,20 @@ pub(super) async fn set_backup_policy(
     if !wanted.copy_to.is_empty() {
         copy = Some(SecondCopy { repository: wanted.copy_to, keep: copy_keep });
     } else if copy_keep != Retention::default() {
-        return Err(Error::invalid("a retention for copies needs a repository to copy to"));
+        return Err(Error::invalid("a retention for copies needs a repository to copy to")
+            .with_field("copy_to"));
     }
-    let (vm_ids, vms) = policy_vms(controller, &requester.scope, &wanted.name, wanted.vms)?;
+    let (vm_ids, vms) = policy_vms(controller, &requester.scope, &wanted.name, wanted.vms)
+        .map_err(in_field("vms"))?;
     let settings = PolicySettings {
         vm_ids,
         vms,
-        repository: Access::to(controller, &wanted.repository)?.name,
+        repository: Access::to(controller, &wanted.repository)
+            .map_err(in_field("repository"))?
+            .name,
         tags: wanted.tags.into_iter().collect(),
+        pools: wanted.pools.into_iter().collect(),
+        all_vms: wanted.all_vms,
         schedule: wanted.schedule,
         time_zone: wanted.time_zone,
         keep: repository::retention(wanted.keep),
@@ -115,9 +123,9 @@ pub(super) async fn list_backup_policies(
 /// The names of the VMs that a policy covers, in order.
 fn covered_by(controller: &Controller, scope: &Scope, policy: &Policy) -> Vec<String> {
     let mut names = Vec::<String>::new();
-    scan(controller, scope, |_, chunk| {
+    scan(controller, scope, |state, chunk| {
         for vm in chunk {
-            if policy.settings.covers(vm) {
+            if policy.settings.covers(state, vm) {
                 names.push(vm.spec.name.clone());
             }
         }
@@ -145,6 +153,8 @@ fn view(state: &State, name: &str, policy: &Policy, covered: Vec<String>) -> v1:
         repository: settings.repository,
         vms: vms.into_iter().collect(),
         tags: settings.tags.into_iter().collect(),
+        pools: settings.pools.into_iter().collect(),
+        all_vms: settings.all_vms,
         schedule: settings.schedule,
         time_zone: settings.time_zone,
         keep: Some(repository::retention_to_wire(settings.keep)),

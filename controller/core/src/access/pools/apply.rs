@@ -7,7 +7,7 @@ use bellwether_types::text::excerpt;
 
 use super::{Amounts, Pool, PoolChange};
 use crate::apply::{Applied, EventSubject};
-use crate::command::{Outcome, Rejection};
+use crate::command::{Outcome, Rejection, in_field};
 use crate::state::{Level, State};
 use crate::storage::catalog::apply::check_size;
 use crate::storage::catalog::{Finished, Volume, VolumeKind, VolumeState, check_name};
@@ -37,9 +37,9 @@ impl State {
                 "`{}` is not a valid pool name: use up to {NAME_LEN_MAX} letters, digits and hyphens, starting \
                  with a letter or digit",
                 excerpt(&name)
-            )));
+            )).with_field("name"));
         }
-        check_text("description", &pool.description)?;
+        check_text("description", &pool.description).map_err(in_field("description"))?;
         let known = self.pools.all.get(&name);
         if known == Some(&pool) {
             return Ok(Outcome::Unchanged);
@@ -63,6 +63,14 @@ impl State {
             return Err(Rejection::conflict(format!(
                 "cannot delete pool {name}: it has VMs; delete them, or take them out with `bell pool remove`. \
                  `bell vm list --pool {name}` shows them"
+            )));
+        }
+        // A later pool of this name may be someone else's, and a policy must not be left with nothing to cover.
+        let mut policies = self.backups.policies.iter();
+        if let Some((policy, _)) = policies.find(|(_, it)| it.settings.pools.contains(name)) {
+            return Err(Rejection::conflict(format!(
+                "cannot delete pool {name}: backup policy {policy} covers it; take the pool out of that policy, or \
+                 delete the policy"
             )));
         }
         let own = self.catalog.volumes.iter().filter(|(_, volume)| volume.pool == name);

@@ -49,7 +49,8 @@ fn select(model: &mut Model, names: &[&str]) {
 fn is_selected(model: &mut Model, vm: VmId) -> bool {
     let before = waiting(model);
     note_backup(model, vm, NAS, 1);
-    let is_covered = model.state.backups.policies[NAME].settings.covers(&model.state.vms[&vm]);
+    let is_covered =
+        model.state.backups.policies[NAME].settings.covers(&model.state, &model.state.vms[&vm]);
     assert_eq!(waiting(model) > before, is_covered);
     is_covered
 }

@@ -14,7 +14,7 @@ use crate::choice::{Choose, require};
 use crate::compare::{items, read, same, text};
 use crate::driver::{Scope, Soak};
 use crate::model::{Backup, Model, Vm};
-use crate::release::V0_3;
+use crate::release::{V0_3, V0_4};
 
 const SCOPE: Scope = Scope::Site;
 const BACKUPS_MAX: usize = 6;
@@ -31,6 +31,8 @@ pub const OPERATIONS: &[Operation] = &[
     operation!("backup files", 1, files, Need::Release(V0_3), Need::Program("guestfish")),
     operation!("backup policy on schedule", 1, run_policy),
     operation!("backup policy run", 2, run_now, Need::Release(V0_3)),
+    operation!("backup policy for all VMs", 1, run_for_all, Need::Release(V0_4)),
+    operation!("backup policy for a pool", 1, run_for_pool, Need::Release(V0_4)),
     operation!("backup verify", 1, verify),
     operation!("backup prune", 2, prune),
     operation!("backup delete", 2, delete),
@@ -246,6 +248,34 @@ async fn run_policy(soak: &mut Soak) -> Result<()> {
     }
     // The machine was too slow to set the policy before its scheduled minute, so end the operation as not done.
     require(false)
+}
+
+/// Runs a policy for all VMs, and deletes it, so that the model need not predict which VMs it covers later.
+async fn run_for_all(soak: &mut Soak) -> Result<()> {
+    let site = soak.vm(|_| true)?.site;
+    let vms = Vec::from_iter(soak.model.vms_at(site).cloned());
+    run_once(soak, site, "--all-vms", vms).await
+}
+
+async fn run_for_pool(soak: &mut Soak) -> Result<()> {
+    let vm = soak.vm(|_| true)?;
+    soak.command(vm.site, "pool create team").await?;
+    soak.command(vm.site, &format!("pool add team {}", vm.name)).await?;
+    run_once(soak, vm.site, "--pool team", vec![vm.clone()]).await?;
+    soak.command(vm.site, &format!("pool remove team {}", vm.name)).await?;
+    soak.step(vm.site, "pool delete team --yes").uninterrupted().changes_nothing().await
+}
+
+/// Sets, runs and deletes a policy whose options `selection` should cover `vms`.
+async fn run_once(soak: &mut Soak, site: usize, selection: &str, vms: Vec<Vm>) -> Result<()> {
+    soak.command(site, &format!("backup policy set nightly --schedule @yearly {selection}"))
+        .await?;
+    soak.model.sites[site].policy = Some(vms.iter().map(|vm| vm.key).collect());
+    soak.command(site, "backup policy run nightly").await?;
+    soak.model.sites[site].backups.extend(vms.into_iter().map(Backup::of));
+    soak.verify(site, SCOPE).await?;
+    let step = soak.step(site, "backup policy delete nightly").uninterrupted();
+    step.changes(|model| model.sites[site].policy = None).await
 }
 
 async fn run_now(soak: &mut Soak) -> Result<()> {
