@@ -8,19 +8,21 @@ use serde_json::Value;
 use crate::support::{Behaviour, Lab, take_requests};
 
 #[test]
-fn a_filtered_list_is_paged_and_keeps_the_order_of_the_plain_one() {
+fn a_filtered_list_is_paged_and_only_its_json_is_ordered_by_id() {
     let (lab, calls) = Lab::with(Behaviour::ServeAll);
     let listed = lab.bell("vm list --tag tier=web --node 1 --state running");
     assert_eq!(
         listed.stdout.lines().collect::<Vec<_>>(),
         [
             "NAME   STATE    DESIRED  NODE  MEMORY  VCPUS  ADDRESS    TAGS      NOTE",
-            "shop   running  running  n1    256M    1      10.77.0.5  tier=web",
             "web-1  running  running  n1    256M    1      -          -",
+            "shop   running  running  n1    256M    1      10.77.0.5  tier=web",
         ]
     );
     let page = "find [\"tier=web\"] n1 running";
     assert_eq!(take_requests(&calls), ["node 1".into(), format!("{page} "), format!("{page} 2")]);
+    let json = lab.bell("vm list -o json --tag tier=web").json();
+    assert_eq!([&json[0]["spec"]["name"], &json[1]["spec"]["name"]], ["shop", "web-1"]);
     assert_eq!(lab.bell("vm list --state asleep").code, 2);
 }
 

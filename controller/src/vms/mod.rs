@@ -23,6 +23,7 @@ pub mod profile;
 pub mod provision;
 pub mod readiness;
 pub mod rules;
+mod search;
 pub mod settings;
 pub mod sharing;
 pub mod standby;

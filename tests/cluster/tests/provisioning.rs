@@ -267,7 +267,7 @@ async fn vms_are_selected_by_tag_and_listed_in_pages() -> Result<()> {
     let listed = cluster.bell().text(&words("vm list --state running")).await?;
     let names: Vec<_> =
         listed.lines().skip(1).filter_map(|line| line.split_whitespace().next()).collect();
-    ensure!(names == ["c", "a"], "{listed}");
+    ensure!(names == ["a", "c"], "{listed}");
     let status = cluster
         .admin()
         .ask(async |mut c| c.get_cluster_status(v1::ClusterStatusRequest {}).await)

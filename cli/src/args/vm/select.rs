@@ -72,6 +72,9 @@ pub struct OnNode {
 
 #[derive(Args, Debug)]
 pub struct VmListArgs {
+    /// List only the VMs that match all these terms: a text as for --search, or tag:KEY or tag:KEY=VALUE
+    #[arg(value_name = "TERM")]
+    pub terms: Vec<String>,
     /// List only the VMs that have this tag; if repeated, those that have all of them
     #[arg(long = "tag", value_name = "KEY[=VALUE]", value_parser = parse::tag_filter)]
     pub tags: Vec<String>,

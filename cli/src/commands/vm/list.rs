@@ -1,5 +1,6 @@
 //! `bell vm list`, and finding VMs by tag.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bellwether_proto::v1;
@@ -8,6 +9,7 @@ use tokio::time::{Instant, sleep};
 use super::{if_implemented, name_of};
 use crate::args::VmListArgs;
 use crate::client::{Cluster, Machines};
+use crate::commands::access::require_version;
 use crate::commands::{Session, node};
 use crate::exit::{Exit, Failure, Subject};
 use crate::output::{ToJson, vms as vms_table};
@@ -24,7 +26,12 @@ pub async fn run(session: &Session<'_>, args: VmListArgs) -> Result<(), Failure>
         Some(node) => node::query_node(&cluster, node).await?.node.unwrap_or_default().name,
         None => String::new(),
     };
-    let filter = v1::FindVmsRequest {
+    require_version(&cluster, 4, "search terms", !args.terms.is_empty()).await?;
+    // The shell has already split the terms, so the quotes keep each one whole.
+    let terms =
+        Vec::from_iter(args.terms.iter().map(|term| format!("\"{}\"", term.replace('"', ""))));
+    let mut filter = v1::FindVmsRequest {
+        query: terms.join(" "),
         tags: args.tags,
         node,
         state: args.state.unwrap_or_default(),
@@ -35,7 +42,11 @@ pub async fn run(session: &Session<'_>, args: VmListArgs) -> Result<(), Failure>
     let is_filtered = filter != v1::FindVmsRequest::default();
     let empty =
         if is_filtered { "no VM matches" } else { "no VMs yet; see `bell vm create --help`" };
-    let vms = if is_filtered || args.watch {
+    // Scripts rely on the order of the JSON, which is by ID.
+    if !session.output.is_json() {
+        filter.order = "natural".into();
+    }
+    let vms = if filter != v1::FindVmsRequest::default() || args.watch {
         find(&cluster, &filter).await?
     } else {
         all(&cluster).await?
@@ -97,7 +108,7 @@ async fn all(cluster: &Cluster) -> Result<Vec<v1::Vm>, Failure> {
     Ok(reply.vms)
 }
 
-/// The VMs that match, in the order of `ListVms`: by ID.
+/// The VMs that match. Unless the filter has an order, they are in that of `ListVms`: by ID.
 pub async fn find(cluster: &Cluster, filter: &v1::FindVmsRequest) -> Result<Vec<v1::Vm>, Failure> {
     let mut request = filter.clone();
     let mut vms = Vec::new();
@@ -113,9 +124,12 @@ pub async fn find(cluster: &Cluster, filter: &v1::FindVmsRequest) -> Result<Vec<
             break;
         }
     }
-    vms.sort_by(|a, b| a.id.cmp(&b.id));
     // Remove duplicates. Pages are ordered by name, so a VM that was renamed meanwhile can appear on two pages.
-    vms.dedup_by(|a, b| a.id == b.id);
+    let mut seen = BTreeSet::new();
+    vms.retain(|vm| seen.insert(vm.id.clone()));
+    if filter.order.is_empty() {
+        vms.sort_by(|a, b| a.id.cmp(&b.id));
+    }
     Ok(vms)
 }
 
