@@ -100,6 +100,16 @@ const WEBHOOK_HEADERS: Feature = Feature {
     version: version::WEBHOOK_HEADERS,
     instead: "leave them out",
 };
+const WIDE_POLICIES: Feature = Feature {
+    what: "a policy for all VMs or for pools",
+    version: version::WIDE_POLICIES,
+    instead: "select VMs by name or tag",
+};
+const QUERY: Feature = Feature {
+    what: "a search for several terms or for tags",
+    version: version::QUERIES,
+    instead: "search for one word",
+};
 const RESUMPTION: Feature = Feature {
     what: "continuing an upload",
     version: version::TASKS,
@@ -142,10 +152,10 @@ pub async fn check(cluster_version: u32, request: &mut Request<Body>) -> Result<
         "/bellwether.v1.Backups/AddRepository" => |it| {
             BACKUP_RECOVERY.if_used(v1::AddRepositoryRequest::decode(it).ok()?.location?.lock_s > 0)
         },
-        "/bellwether.v1.Backups/SetBackupPolicy" => |it| {
-            let v1::BackupPolicy { copy_to, test_schedule, .. } = Message::decode(it).ok()?;
-            BACKUP_RECOVERY.if_used(!copy_to.is_empty() || !test_schedule.is_empty())
-        },
+        "/bellwether.v1.Backups/SetBackupPolicy" => |it| of_policy(&Message::decode(it).ok()?),
+        "/bellwether.v1.Machines/FindVms" => {
+            |it| QUERY.if_used(!v1::FindVmsRequest::decode(it).ok()?.query.is_empty())
+        }
         "/bellwether.v1.Sites/InviteSite" => |it| {
             MAPPED_NETWORKS.if_used(v1::InviteSiteRequest::decode(it).ok()?.only_mapped_networks)
         },
@@ -201,6 +211,13 @@ fn of_settings(settings: &BTreeMap<String, String>) -> Option<Feature> {
     let name = settings.keys().next()?;
     let what = Setting::find(name).map_or("a setting by name", |setting| setting.name);
     Some(Feature { what, version: NAMED_VERSION, instead: "leave it out" })
+}
+
+fn of_policy(policy: &v1::BackupPolicy) -> Option<Feature> {
+    if policy.all_vms || !policy.pools.is_empty() {
+        return Some(WIDE_POLICIES);
+    }
+    BACKUP_RECOVERY.if_used(!policy.copy_to.is_empty() || !policy.test_schedule.is_empty())
 }
 
 fn of_replication(settings: v1::ReplicationSettings) -> Option<Feature> {
@@ -270,6 +287,26 @@ mod tests {
         for method in ["Definitions/PlanVm", "Definitions/DefineVm"] {
             assert_needs_version_4(name, method, &define).await;
         }
+    }
+
+    #[tokio::test]
+    async fn a_query_is_not_forwarded_at_cluster_version_3() {
+        let (method, order) = ("Machines/FindVms", "natural".into());
+        let released = v1::FindVmsRequest { search: "a b".into(), order, ..Default::default() };
+        forward(3, method, &released).await.unwrap();
+        let query = v1::FindVmsRequest { query: "a b".into(), ..Default::default() };
+        assert_needs_version_4(QUERY.what, method, &query).await;
+    }
+
+    #[tokio::test]
+    async fn a_policy_for_all_vms_or_pools_is_not_forwarded_at_cluster_version_3() {
+        let method = "Backups/SetBackupPolicy";
+        let released = v1::BackupPolicy { tags: vec!["a".into()], ..Default::default() };
+        forward(3, method, &released).await.unwrap();
+        let pools = v1::BackupPolicy { pools: vec!["dev".into()], ..released };
+        assert_needs_version_4(WIDE_POLICIES.what, method, &pools).await;
+        let all = v1::BackupPolicy { all_vms: true, ..Default::default() };
+        assert_needs_version_4(WIDE_POLICIES.what, method, &all).await;
     }
 
     #[tokio::test]
