@@ -189,14 +189,14 @@ impl Summary {
         let name = &vm.spec.name;
         *self.states.entry(seen).or_default() += 1;
         self.wanted += u64::from(scan::is_wanted(vm));
-        let incident = state.incidents.awaiting(vm.id);
+        let incident = || state.incidents.awaiting(vm.id);
         if seen == VmState::Unknown {
             // A new leader has no reports for a moment. A node that stays silent becomes unreachable.
             if !vm.place.runner().is_some_and(|it| unheard.contains(&it.node)) {
-                self.note_of(incident, Problem::Unknown, name, reason);
+                self.note_of(incident(), Problem::Unknown, name, reason);
             }
         } else if scan::is_down(state, vm, seen) {
-            self.note_of(incident, Problem::Down, name, vm.pending.as_deref().unwrap_or(reason));
+            self.note_of(incident(), Problem::Down, name, vm.pending.as_deref().unwrap_or(reason));
         } else if seen == VmState::Running && vm.profile.heartbeat_lost {
             self.note(Problem::HeartbeatLost, name, "");
         } else if seen == VmState::Running && vm.has_failed_application() {
@@ -226,16 +226,16 @@ impl Summary {
         let name = &vm.spec.name;
         let [fails_over, is_restorable, ..] = Protection::ALL.map(|protection| {
             let status = protections.status(state, vm, protection);
-            let incident = state.incident_behind(vm.id, protection);
+            let incident = || state.incident_behind(vm.id, protection);
             match &status {
                 // Skip the failover status of a VM that is not running. If it should run, it is already reported as
                 // down.
                 _ if protection == Protection::Failover && vm.place.runner().is_none() => {}
                 Status::NotReady(why) => {
-                    self.note_of(incident, Problem::NotReady(protection), name, why)
+                    self.note_of(incident(), Problem::NotReady(protection), name, why)
                 }
                 Status::Unknown(why) => {
-                    self.note_of(incident, Problem::MaybeNotReady(protection), name, why)
+                    self.note_of(incident(), Problem::MaybeNotReady(protection), name, why)
                 }
                 Status::Off(_) | Status::Ready(_) => {}
             }
