@@ -16,6 +16,7 @@ use bellwether_pki::{
 };
 use bellwether_proto::v1::member_diagnostics_server::MemberDiagnosticsServer;
 use bellwether_proto::v1::presence_server::PresenceServer;
+use bellwether_proto::v1::usage_files_server::UsageFilesServer;
 use bellwether_raft::{ControllerNode, RaftConfig, RaftHandle};
 use futures::future::BoxFuture;
 use tokio::net::TcpListener;
@@ -37,6 +38,7 @@ use crate::config::ControllerConfig;
 use crate::dr::link;
 use crate::forward::ForwardLayer;
 use crate::guard::GuardLayer;
+use crate::monitor::history;
 use crate::recovery::shut_out;
 use crate::{api, audit, lead, web};
 
@@ -96,6 +98,7 @@ pub async fn run(
     tasks.spawn(crate::members::addresses::track_addresses(Arc::clone(&controller)));
     tasks.spawn(lead::run(Arc::clone(&controller)));
     tasks.spawn(audit::run(Arc::clone(&controller)));
+    tasks.spawn(history::copy::run(Arc::clone(&controller)));
     tasks.spawn(web::run(Arc::clone(&controller), config.web, api));
     let member = &controller.member;
     tracing::info!(node_id = member.id.0, name = member.name, api = %member.api_addr(), "serving");
@@ -237,6 +240,10 @@ impl Listeners {
         let files = crate::validate::bundle::OwnFiles(controller.data_dir.clone());
         let raft = raft.add_service(MemberDiagnosticsServer::with_interceptor(
             files,
+            refuse_removed(Arc::clone(controller)),
+        ));
+        let raft = raft.add_service(UsageFilesServer::with_interceptor(
+            history::copy::UsageFilesApi(Arc::clone(controller)),
             refuse_removed(Arc::clone(controller)),
         ));
         let tls = identity.tls(|files| server_config(files, RAFT_PORT_ROLES))?;

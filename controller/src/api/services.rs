@@ -11,7 +11,7 @@ use tonic::Streaming;
 
 use crate::base::rpc::Replies;
 use crate::scope::handler::serve_scoped;
-use crate::{consoles, members, network, storage, tasks, transfer, validate, vms};
+use crate::{consoles, members, monitor, network, storage, tasks, transfer, validate, vms};
 
 type Work = Replies<v1::WorkProgress>;
 
@@ -132,7 +132,7 @@ serve_scoped! {
         type DownloadStream = Replies<v1::DataFrame>;
 
         fn list_storages(v1::ListStoragesRequest) -> v1::ListStoragesReply
-            = storage::storages::list_storages;
+            = monitor::growth::list_storages;
         fn add_storage(v1::AddStorageRequest) -> v1::Storage = storage::storages::add_storage;
         fn remove_storage(v1::StorageRequest) -> v1::Done = storage::storages::remove_storage;
         fn move_default_storage(v1::MoveStorageRequest) -> Work

@@ -1,19 +1,23 @@
 //! The `Monitoring` service, and what the leader collects for it. None of that is replicated: a new leader begins with
-//! no history, and with all counters at zero.
+//! all counters at zero, and with its copy of the history.
 //!
 //! | module | job |
 //! |---|---|
-//! | [`poll`], [`history`] | ask the nodes for their counters, and turn them into totals and charts |
+//! | [`poll`], [`counters`] | ask the nodes for their counters, and turn them into totals and samples |
+//! | [`history`], [`growth`] | keep the samples for a month, and say when a storage will be full |
 //! | [`balancer`] | evens out the measured load |
 //! | [`tally`] | counts migrations and failovers |
 //! | [`protection`], [`announce`] | say whether each protection of a VM would work, and raise events when that changes |
-//! | [`overview`], [`metrics`], [`changes`] | answer the RPCs |
+//! | [`overview`], [`metrics`], [`changes`], [`load`] | answer the RPCs |
 
 mod announce;
 pub mod availability;
 pub mod balancer;
 mod changes;
-mod history;
+mod counters;
+pub mod growth;
+pub mod history;
+mod load;
 mod metrics;
 mod overview;
 mod poll;
@@ -29,7 +33,6 @@ use std::time::Duration;
 use bellwether_core::readiness::Survey;
 use bellwether_proto::v1;
 use bellwether_proto::v1::monitoring_server::{Monitoring, MonitoringServer};
-use bellwether_types::text::excerpt;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 use tonic::service::Routes;
@@ -58,7 +61,7 @@ const SPACE_AGE_MS_MAX: u64 = 60_000;
 /// with another.
 #[derive(Default)]
 pub struct Usage {
-    history: Mutex<history::History>,
+    counters: Mutex<counters::Counters>,
     tally: Mutex<tally::Tally>,
     expiring: Mutex<Vec<Expiring>>,
     /// The free space of each storage, with the time of the reading.
@@ -85,9 +88,10 @@ impl Usage {
 pub async fn run_collectors(controller: Arc<Controller>) {
     // Reset the counters from any earlier term in which this controller led, because Prometheus has since scraped
     // another leader's counters.
-    *controller.part::<Usage>().history.lock() = history::History::default();
+    *controller.part::<Usage>().counters.lock() = counters::Counters::default();
     *controller.part::<Usage>().tally.lock() = tally::Tally::new(&controller.state());
     *controller.part::<Readiness>().survey.lock() = Survey::default();
+    take_over_history(&controller).await;
     tokio::join!(
         poll::poll_nodes(&controller),
         balancer::run_automatic(&controller),
@@ -97,6 +101,15 @@ pub async fn run_collectors(controller: Arc<Controller>) {
         overview::watch(&controller),
         watch_certificates(&controller),
     );
+}
+
+/// Learns when the VMs were started: from the history, and from the tasks that have ended after its last samples.
+async fn take_over_history(controller: &Arc<Controller>) {
+    let mut counters = counters::Counters::new(history::take_over(controller).await);
+    for task in controller.state().tasks.values().filter(|task| tally::has_started_vm(task)) {
+        counters.note_start(task.vm, task.ended_at);
+    }
+    *controller.part::<Usage>().counters.lock() = counters;
 }
 
 async fn watch_certificates(controller: &Controller) {
@@ -129,13 +142,18 @@ serve! {
         type WatchClusterStream = Replies<v1::ClusterChange>;
         type ListProtectionStream = Replies<v1::VmProtection>;
         type GetMetricsStream = Replies<v1::MetricsText>;
+        type ListVmLoadStream = Replies<v1::VmLoad>;
 
         fn get_overview(v1::OverviewRequest, caller) -> v1::Overview;
         fn list_protection(v1::ListProtectionRequest, caller) -> Replies<v1::VmProtection>;
         fn watch_cluster(v1::WatchClusterRequest, caller) -> Replies<v1::ClusterChange>;
         fn get_metrics(v1::MetricsRequest) -> Replies<v1::MetricsText>;
         fn get_vm_usage(v1::VmRequest, caller) -> v1::UsageHistory;
-        fn get_node_usage(v1::NodeUsageRequest) -> v1::UsageHistory;
+        fn get_node_usage(v1::NodeUsageRequest, caller) -> v1::UsageHistory;
+        fn get_vm_history(v1::VmHistoryRequest, caller) -> v1::UsageHistory;
+        fn get_node_history(v1::NodeHistoryRequest, caller) -> v1::UsageHistory;
+        fn list_vm_load(v1::ListVmLoadRequest, caller) -> Replies<v1::VmLoad>;
+        fn list_node_load(v1::ListNodeLoadRequest) -> v1::ListNodeLoadReply;
     }
 }
 
@@ -174,26 +192,48 @@ impl MonitoringApi {
 
     async fn get_vm_usage(
         &self,
-        request: v1::VmRequest,
+        v1::VmRequest { vm }: v1::VmRequest,
         caller: Caller,
     ) -> Result<v1::UsageHistory, Error> {
-        let id = scope::find_vm(&caller, &self.controller.state(), &request.vm)?.id;
-        let history = self.controller.part::<Usage>().history.lock();
-        let now_ms = self.controller.clock.now_ms();
-        Ok(history.vms.get(&id).map(|vm| vm.chart.samples(now_ms)).unwrap_or_default())
+        self.get_vm_history(v1::VmHistoryRequest { vm, ..Default::default() }, caller).await
     }
 
     async fn get_node_usage(
         &self,
-        request: v1::NodeUsageRequest,
+        v1::NodeUsageRequest { node }: v1::NodeUsageRequest,
+        caller: Caller,
     ) -> Result<v1::UsageHistory, Error> {
-        let id = self.controller.state().find_node(&request.node).map(|node| node.id);
-        let id = id.ok_or_else(|| {
-            let name = excerpt(&request.node);
-            Error::not_found(format!("there is no node `{name}`; see `bell node list`"))
-        })?;
-        let history = self.controller.part::<Usage>().history.lock();
-        let now_ms = self.controller.clock.now_ms();
-        Ok(history.nodes.get(&id).map(|node| node.chart.samples(now_ms)).unwrap_or_default())
+        self.get_node_history(v1::NodeHistoryRequest { node, ..Default::default() }, caller).await
+    }
+
+    async fn get_vm_history(
+        &self,
+        request: v1::VmHistoryRequest,
+        caller: Caller,
+    ) -> Result<v1::UsageHistory, Error> {
+        history::charts::of_vm(&self.controller, &scope::Scope::viewing(&caller), request).await
+    }
+
+    async fn get_node_history(
+        &self,
+        request: v1::NodeHistoryRequest,
+        caller: Caller,
+    ) -> Result<v1::UsageHistory, Error> {
+        history::charts::of_node(&self.controller, &scope::Scope::viewing(&caller), request).await
+    }
+
+    async fn list_vm_load(
+        &self,
+        request: v1::ListVmLoadRequest,
+        caller: Caller,
+    ) -> Result<BoxStream<v1::VmLoad>, Error> {
+        load::of_vms(&self.controller, &scope::Scope::viewing(&caller), request).await
+    }
+
+    async fn list_node_load(
+        &self,
+        _: v1::ListNodeLoadRequest,
+    ) -> Result<v1::ListNodeLoadReply, Error> {
+        load::of_nodes(&self.controller).await
     }
 }

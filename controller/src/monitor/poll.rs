@@ -1,30 +1,32 @@
-//! Asks the nodes for their counters.
+//! Asks the nodes for their counters, and adds the samples to the history.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use bellwether_core::State;
+use bellwether_core::{State, TaskKind, Vm};
 use bellwether_proto::v1;
 use bellwether_proto::v1::host_usage_client::HostUsageClient;
 use bellwether_types::{NodeId, VmId};
 use futures::{StreamExt, stream};
 use tokio::time::{Instant, sleep_until};
 
-use super::history::{Reading, Totals};
+use super::counters::{Reading, Totals};
+use super::history::{self, Range, Sample, Subject};
 use crate::base::agents::within;
 use crate::base::controller::Controller;
 use crate::base::error::{Error, ErrorKind};
 use crate::base::links::Use;
 use crate::monitor::Usage;
 
-const INTERVAL_MS_MIN: u64 = 5_000;
+const INTERVAL_MS_MIN: u64 = Range::Hour.step_ms() as u64;
 /// A large cluster is polled less often, so that at most 2,000 VMs and 50 nodes are polled per second.
 const VMS_PER_MS: u64 = 2;
 const MS_PER_NODE: u64 = 20;
 /// A reading is omitted once this many polls have passed without a newer one.
-pub const MISSED_POLLS_MAX: u64 = 3;
+const MISSED_POLLS_MAX: u64 = 3;
 const CALLS_AT_ONCE: usize = 16;
 const TIMEOUT: Duration = Duration::from_secs(3);
-/// The history of deleted VMs and nodes is dropped once in this many polling rounds.
+/// The counters of deleted VMs and nodes are dropped once in this many polling rounds.
 const ROUNDS_PER_PRUNE: u64 = 12;
 /// How many VMs are looked up in the state at a time, which limits how long the state is held.
 const LOOKUPS_AT_ONCE: usize = 1_000;
@@ -35,20 +37,39 @@ pub fn interval_ms(state: &State) -> u64 {
     INTERVAL_MS_MIN.max(vms / VMS_PER_MS).max(nodes * MS_PER_NODE)
 }
 
-pub async fn poll_nodes(controller: &Controller) {
+/// The time of the oldest reading that still counts as current.
+pub fn fresh_since_ms(controller: &Controller) -> u64 {
+    controller.clock.now_ms().saturating_sub(MISSED_POLLS_MAX * interval_ms(&controller.state()))
+}
+
+pub async fn poll_nodes(controller: &Arc<Controller>) {
     for round in 1_u64.. {
-        let (nodes, interval) = {
+        let (nodes, interval_ms) = {
             let state = controller.state();
             let online = state.nodes.values().filter(|node| node.is_online());
-            (Vec::from_iter(online.map(|node| node.id)), Duration::from_millis(interval_ms(&state)))
+            (Vec::from_iter(online.map(|node| node.id)), interval_ms(&state))
         };
-        let next = Instant::now() + interval;
+        let (at_ms, next) =
+            (controller.clock.now_ms(), Instant::now() + Duration::from_millis(interval_ms));
         stream::iter(nodes).for_each_concurrent(CALLS_AT_ONCE, |node| poll(controller, node)).await;
+        history::record(controller, at_ms, interval_ms, samples_since(controller, at_ms)).await;
         if round.is_multiple_of(ROUNDS_PER_PRUNE) {
             prune(controller).await;
         }
         sleep_until(next).await;
     }
+}
+
+/// The samples of the round that began at `at_ms`, and the used space of each storage.
+fn samples_since(controller: &Controller, at_ms: u64) -> Vec<(Subject, Sample)> {
+    let usage = controller.part::<Usage>();
+    let mut samples = usage.counters.lock().samples_since(at_ms);
+    for (name, storage) in controller.state().storages() {
+        let Some(space) = usage.space(&name, at_ms) else { continue };
+        let used_bytes = space.total_bytes.saturating_sub(space.free_bytes) as f32;
+        samples.push((Subject::storage(&storage.path), Sample { used_bytes, ..Sample::default() }));
+    }
+    samples
 }
 
 async fn poll(controller: &Controller, node: NodeId) {
@@ -80,6 +101,7 @@ fn record(controller: &Controller, node: NodeId, mut host: v1::HostCounters) {
         vm.place.runner().filter(|runner| runner.node == node && runner.epoch.0 == vmm.epoch)?;
         let reading = Reading {
             process: (node, vmm.started_us),
+            is_migrated: is_migrated(vm, node),
             at_ms,
             host_us,
             vcpus: vm.spec.vcpus,
@@ -91,14 +113,20 @@ fn record(controller: &Controller, node: NodeId, mut host: v1::HostCounters) {
     let readings = vmms.into_iter().filter_map(reading).collect();
     let (cpus, valid_ms) = (host.cpus, MISSED_POLLS_MAX * interval_ms(&state));
     drop(state);
-    let used = controller.part::<Usage>().history.lock().record(node, at_ms, host, readings);
+    let used = controller.part::<Usage>().counters.lock().record(node, at_ms, host, readings);
     controller.observed().loads.record_report(node, cpus, used, at_ms, valid_ms);
+}
+
+/// Whether a migration has put a VM on its node. That task may not have ended yet.
+fn is_migrated(vm: &Vm, node: NodeId) -> bool {
+    let placed = vm.to_place.iter().chain(&vm.placed).find(|placed| placed.node == node);
+    placed.is_some_and(|placed| placed.kind == TaskKind::Migrate)
 }
 
 async fn prune(controller: &Controller) {
     let (vms, mut deleted_nodes): (Vec<VmId>, Vec<NodeId>) = {
-        let history = controller.part::<Usage>().history.lock();
-        (history.vms.keys().copied().collect(), history.nodes.keys().copied().collect())
+        let counters = controller.part::<Usage>().counters.lock();
+        (counters.known_vms(), counters.nodes.keys().copied().collect())
     };
     deleted_nodes.retain(|id| !controller.state().nodes.contains_key(id));
     let mut deleted_vms = Vec::new();
@@ -106,7 +134,7 @@ async fn prune(controller: &Controller) {
         deleted_vms.extend(deleted(&controller.state(), ids));
         tokio::task::yield_now().await;
     }
-    controller.part::<Usage>().history.lock().prune(&deleted_vms, &deleted_nodes);
+    controller.part::<Usage>().counters.lock().prune(&deleted_vms, &deleted_nodes);
 }
 
 fn deleted(state: &State, ids: &[VmId]) -> Vec<VmId> {

@@ -24,7 +24,7 @@ use crate::vms::readiness::Readiness;
 use crate::vms::{readiness, standby};
 
 /// The most VMs that a request can name.
-const NAMED_MAX: usize = 1_000;
+pub const NAMED_MAX: usize = 1_000;
 /// How long a request waits for the readiness tests that it has asked for.
 const TESTS_MAX: Duration = Duration::from_secs(15);
 
@@ -141,7 +141,7 @@ impl<'a> Protections<'a> {
         replicas.map(|(id, vm)| (*id, vm.name.clone(), self.replication(&state, *id))).collect()
     }
 
-    fn describe(&self, scope: &Scope, state: &State, vm: &Vm) -> v1::VmProtection {
+    pub fn describe(&self, scope: &Scope, state: &State, vm: &Vm) -> v1::VmProtection {
         let [failover, backup, replication, standby] = Protection::ALL.map(|protection| {
             let status = self.status(state, vm, protection);
             // Details need cluster-wide permissions, because a reason can name other VMs, nodes, paths and

@@ -1,4 +1,4 @@
-//! Counts migrations and failovers as they end.
+//! Counts migrations and failovers as they end, and marks them in the history.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,6 +10,7 @@ use prometheus_client::metrics::histogram::Histogram;
 use crate::base::controller::Controller;
 use crate::base::pace::Changes;
 use crate::monitor::Usage;
+use crate::monitor::history::{self, Mark};
 
 /// The polling interval. The state keeps the last 500 ended tasks, and fewer than that end in one interval, so none is
 /// missed.
@@ -67,14 +68,20 @@ impl Tally {
         }
     }
 
-    fn update(&mut self, state: &State) {
+    /// Returns the tasks that have ended since the last call.
+    fn update<'a>(&mut self, state: &'a State) -> Vec<&'a Task> {
+        let mut ended = Vec::new();
         let running = std::mem::take(&mut self.running);
         let known = running.iter().filter_map(|id| state.tasks.get(id));
         let new = state.tasks.range(TaskId(self.next_task)..).map(|(_, task)| task);
         self.next_task = state.next_task;
         for task in known.chain(new) {
+            if task.outcome.is_none() {
+                self.running.insert(task.id);
+                continue;
+            }
+            ended.push(task);
             match task.kind {
-                _ if task.outcome.is_none() => drop(self.running.insert(task.id)),
                 TaskKind::Migrate => {
                     let downtime_us = task.measures.get("outage_us");
                     self.migrations.add(task, downtime_us.map(|us| *us as f64 / 1e6));
@@ -86,6 +93,7 @@ impl Tally {
                 _ => {}
             }
         }
+        ended
     }
 }
 
@@ -93,6 +101,26 @@ pub async fn count_ended_tasks(controller: &Controller) {
     let mut changes = Changes::of(controller);
     loop {
         changes.rest(true, INTERVAL).await;
-        controller.part::<Usage>().tally.lock().update(&controller.state());
+        note_ended_tasks(controller);
     }
+}
+
+fn note_ended_tasks(controller: &Controller) {
+    let (usage, state) = (controller.part::<Usage>(), controller.state());
+    let ended = usage.tally.lock().update(&state);
+    for task in ended {
+        if let Some(mark) = Mark::of(task) {
+            history::add_mark(controller, mark);
+        }
+        if has_started_vm(task) {
+            usage.counters.lock().note_start(task.vm, task.ended_at);
+        }
+    }
+}
+
+/// Whether a task has started, restored or failed over its VM.
+pub fn has_started_vm(task: &Task) -> bool {
+    matches!(task.kind, TaskKind::Start | TaskKind::Restore | TaskKind::Failover)
+        && task.outcome == Some(Ok(()))
+        && task.destination.is_some()
 }

@@ -52,11 +52,6 @@ pub fn sees_event(caller: &Caller, _: &State, event: &Event) -> bool {
     Scope::viewing(caller).sees(&event.pool)
 }
 
-/// A VM that the caller may view, by its name or ID.
-pub fn find_vm<'a>(caller: &Caller, state: &'a State, name: &str) -> Result<&'a Vm, Error> {
-    Scope::viewing(caller).find_vm(state, name)
-}
-
 /// The rights of a caller, and the permission that their request needs. An empty pool name stands for no pool.
 #[derive(Clone)]
 pub struct Scope {

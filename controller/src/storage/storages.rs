@@ -82,6 +82,8 @@ pub async fn checked_storage(
         low_on_space: is_low(false, space.free_bytes, space.total_bytes),
         checks: checks.collect(),
         encrypt: state.catalog.encrypting.contains(name),
+        growth_bytes_per_day: None,
+        full_in_s: None,
     }
 }
 

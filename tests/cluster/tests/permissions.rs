@@ -26,7 +26,7 @@ const SOON: Duration = Duration::from_secs(30);
 
 /// The services that are not part of the public API. Their callers are identified by certificates or by sockets.
 const INTERNAL: &str = "Agent Capture Guest HostBackups HostCeph HostCommands HostFiles HostGuests HostNetworks HostUsage Join MemberIdentity Nodes \
-    HostManagedCeph HostFaults MemberDiagnostics \
+    HostManagedCeph HostFaults MemberDiagnostics UsageFiles \
     HostRecovery HostScreens HostStandbys Peers Presence Raft SiteLink Vmm VmmStandby VmmUsage HostCheckpoints HostKeys NodeKeys VmmKeys";
 
 /// The callers that are allowed for each RPC. `pool` stands for an administrator of one pool. The table is deliberately
@@ -38,11 +38,11 @@ const EXPECTED: &[(&str, &str)] = &[
         "GetSession Logout ChangePassword BeginTotp ConfirmTotp ListRoles ListTokens CreateToken RevokeToken
         WatchCluster ListPools GetPool ListVms FindVms GetVm ListTasks GetTask WatchTask ExplainTask ListEvents
         AwaitTask CancelTask GetOverview ListProtection GetVmUsage ListNetworks ListVolumes GetVmSettings
-        PlanVm DefineVm ListIncidents GetIncident",
+        PlanVm DefineVm ListIncidents GetIncident GetVmHistory ListVmLoad",
     ),
     (
         "viewer operator admin",
-        "GetCeph ListCephDisks
+        "GetCeph ListCephDisks GetNodeHistory ListNodeLoad
         GetClusterStatus ListNodes GetNode WhatIf ExplainVm GetMetrics GetNodeUsage ListStorages ListRepositories
         ListBackups ListBackupPolicies GetBackupStatus ListSites ListReplications ListRecoveryPoints
         ListRecoveryTests ListRecoveryPlans ListRecoveryReports",

@@ -98,14 +98,25 @@ async fn pages(viewer: &Rest) -> Result<()> {
 }
 
 async fn hidden(admin: &Bell, viewer: &Rest) -> Result<()> {
-    for path in
-        ["all-vms", "events", "tasks?all=true", "networks", "pools", "overview", "incidents"]
-    {
+    for path in [
+        "all-vms",
+        "events",
+        "tasks?all=true",
+        "networks",
+        "pools",
+        "overview",
+        "incidents",
+        "load/vms",
+        "load/vms?vms=payroll",
+    ] {
         let reply = viewer.get(&format!("/api/v1/{path}")).await?;
         let leaks = ["payroll", "dmz", "\"other\""].iter().any(|it| reply.text.contains(it));
         ensure!(reply.status == 200 && !leaks, "{path}: {reply:?}");
     }
     ensure!(viewer.get("/api/v1/events").await?.text.contains("VM web was created"));
+    ensure!(viewer.get("/api/v1/load/vms?vms=web").await?.json["items"][0]["vm"] == "web");
+    ensure!(viewer.get("/api/v1/vms/web/history").await?.status == 200);
+    ensure!(viewer.get("/api/v1/vms/payroll/history").await?.status == 404);
     let hidden = viewer.get("/api/v1/vms/payroll").await?;
     run(admin, "vm set payroll --name salaries").await?;
     let missing = viewer.get("/api/v1/vms/payroll").await?;

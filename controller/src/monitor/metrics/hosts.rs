@@ -57,8 +57,8 @@ pub fn controllers(page: &mut Page, controller: &Controller) {
 
 pub fn nodes(page: &mut Page, controller: &Controller, fresh_since_ms: u64) {
     let hosts: Vec<_> = {
-        let history = controller.part::<Usage>().history.lock();
-        let fresh = history.nodes.iter().filter(|(_, node)| node.at_ms >= fresh_since_ms);
+        let counters = controller.part::<Usage>().counters.lock();
+        let fresh = counters.nodes.iter().filter(|(_, node)| node.at_ms >= fresh_since_ms);
         fresh.map(|(id, node)| (*id, node.last.clone())).collect()
     };
     let state = controller.state();

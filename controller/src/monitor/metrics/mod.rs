@@ -64,8 +64,7 @@ pub async fn cluster_metrics(
 }
 
 fn collect(controller: &Arc<Controller>) -> Page {
-    let age_ms_max = poll::MISSED_POLLS_MAX * poll::interval_ms(&controller.state());
-    let fresh_since_ms = controller.clock.now_ms().saturating_sub(age_ms_max);
+    let fresh_since_ms = poll::fresh_since_ms(controller);
     let mut page = Page::default();
     hosts::controllers(&mut page, controller);
     hosts::nodes(&mut page, controller, fresh_since_ms);

@@ -45,7 +45,7 @@ fn rows(controller: &Arc<Controller>, fresh_since_ms: u64) -> Vec<Row> {
     scan::each_vm(controller, |state, vm, seen, _| {
         let usage = controller
             .part::<Usage>()
-            .history
+            .counters
             .lock()
             .vms
             .get(&vm.id)

@@ -36,6 +36,7 @@ const INTERNAL: &[&str] = &[
     "Presence",
     "Raft",
     "SiteLink",
+    "UsageFiles",
     "Vmm",
     "VmmStandby",
     "VmmUsage",
