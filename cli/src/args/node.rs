@@ -5,8 +5,12 @@ use clap::{Args, Subcommand};
 #[derive(Subcommand, Debug)]
 pub enum NodeCommand {
     /// List the nodes with their phase, resource usage and number of VMs
-    #[command(after_help = "Example:\n  bell node list")]
-    List,
+    #[command(after_help = "Examples:\n  bell node list\n  bell node list --wide")]
+    List {
+        /// Also show what each host uses now, its uptime, and how many of its VMs would fail over
+        #[arg(long)]
+        wide: bool,
+    },
     /// Show a node's phase, resources, VMs and available fence proofs
     #[command(alias = "status", after_help = "Example:\n  bell node show n1")]
     Show(NodeName),

@@ -10,9 +10,9 @@ use serde_json::json;
 use super::cluster::remove_member;
 use super::{Session, check_tasks};
 use crate::args::{ConfirmDown, NodeCommand, NodeSet};
-use crate::client::Cluster;
+use crate::client::{Cluster, Monitoring};
 use crate::exit::{Failure, Subject};
-use crate::output::{ToJson, escape, node as node_sheet, nodes as nodes_table};
+use crate::output::{Listing, ToJson, escape, node as node_sheet, nodes as nodes_table};
 
 pub async fn run(session: &Session<'_>, command: NodeCommand) -> Result<(), Failure> {
     // This command needs no context.
@@ -22,7 +22,7 @@ pub async fn run(session: &Session<'_>, command: NodeCommand) -> Result<(), Fail
     let cluster = session.cluster()?;
     match command {
         NodeCommand::SetAddress(_) => Ok(()),
-        NodeCommand::List => list(session, &cluster).await,
+        NodeCommand::List { wide } => list(session, &cluster, wide).await,
         NodeCommand::Show(name) => {
             let node = get(&cluster, &name.node).await?;
             session.output.result(&node.to_json(), || node_sheet(&node))
@@ -78,12 +78,19 @@ pub async fn all(cluster: &Cluster) -> Result<Vec<v1::Node>, Failure> {
     Ok(reply.nodes)
 }
 
-async fn list(session: &Session<'_>, cluster: &Cluster) -> Result<(), Failure> {
+async fn list(session: &Session<'_>, cluster: &Cluster, wide: bool) -> Result<(), Failure> {
     let nodes = all(cluster).await?;
+    let mut listing = Listing { json: nodes.to_json(), table: nodes_table(&nodes) };
+    if wide {
+        let call =
+            async |mut client: Monitoring| client.list_node_load(v1::ListNodeLoadRequest {}).await;
+        let loads = cluster.query("read the load of the nodes", &Subject::Cluster, call).await?;
+        listing.add_node_load(&nodes, &loads.nodes);
+    }
     super::context::auto_refresh(session, None).await;
     session.output.table(
-        &nodes.to_json(),
-        &nodes_table(&nodes),
+        &listing.json,
+        &listing.table,
         "no nodes yet; create a join token with `bell cluster join-token --role agent`",
     )
 }

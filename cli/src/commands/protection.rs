@@ -7,7 +7,7 @@ use serde_json::json;
 use super::Session;
 use crate::client::Monitoring;
 use crate::exit::{Exit, Failure, Subject};
-use crate::output::{Table, escape};
+use crate::output::{Table, escape, protections};
 
 const WHAT: &str = "test the protection of the VMs";
 
@@ -22,7 +22,7 @@ pub async fn run(session: &Session<'_>, vms: Vec<String>) -> Result<(), Failure>
     while let Some(vm) = stream.message().await.map_err(broken)? {
         all.push(vm);
     }
-    let exposed = all.iter().filter(|vm| statuses(vm).any(|(_, it)| is_problem(it))).count();
+    let exposed = all.iter().filter(|vm| protections(vm).any(|(_, it)| is_problem(it))).count();
     let ceph = super::ceph::find(&cluster).await?;
     let json = json!({ "ok": exposed == 0, "ceph": ceph.as_ref().map(to_json), "vms": Vec::from_iter(all.iter().map(to_json)) });
     let shown = output.table(&json, &table(&all), "there are no VMs; see `bell vm create --help`");
@@ -34,16 +34,6 @@ pub async fn run(session: &Session<'_>, vms: Vec<String>) -> Result<(), Failure>
     }
     let message = format!("{exposed} of {} VMs are not protected as configured", all.len());
     Err(Failure::new(Exit::Refused, message).details(problems(&all)))
-}
-
-fn statuses(vm: &v1::VmProtection) -> impl Iterator<Item = (&'static str, &v1::ProtectionStatus)> {
-    let all = [
-        ("failover", &vm.failover),
-        ("backup", &vm.backup),
-        ("replication", &vm.replication),
-        ("standby", &vm.standby),
-    ];
-    all.into_iter().filter_map(|(name, status)| Some((name, status.as_ref()?)))
 }
 
 fn is_problem(status: &v1::ProtectionStatus) -> bool {
@@ -63,7 +53,7 @@ fn table(vms: &[v1::VmProtection]) -> Table {
     }
     let mut table = Table::new(&header);
     for vm in vms {
-        let cells = [vm.vm.clone()].into_iter().chain(statuses(vm).map(|it| cell(it.1)));
+        let cells = [vm.vm.clone()].into_iter().chain(protections(vm).map(|it| cell(it.1)));
         table.row(cells.take(header.len()).collect());
     }
     table
@@ -73,7 +63,7 @@ fn table(vms: &[v1::VmProtection]) -> Table {
 fn problems(vms: &[v1::VmProtection]) -> Vec<String> {
     let mut causes = std::collections::BTreeMap::<_, Vec<&str>>::new();
     for vm in vms {
-        for (name, status) in statuses(vm).filter(|(_, it)| is_problem(it)) {
+        for (name, status) in protections(vm).filter(|(_, it)| is_problem(it)) {
             causes.entry((name, status.detail.as_str())).or_default().push(&vm.vm);
         }
     }

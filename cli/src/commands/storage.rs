@@ -10,7 +10,7 @@ use super::{Session, work};
 use crate::args::StorageCommand;
 use crate::client::{Cluster, Encryption, Storages};
 use crate::exit::{Exit, Failure, Subject};
-use crate::output::{Sheet, Table, ToJson, escape};
+use crate::output::{Sheet, Table, ToJson, coarse, escape};
 
 pub async fn run(session: &Session<'_>, command: StorageCommand) -> Result<(), Failure> {
     let cluster = session.cluster()?;
@@ -90,7 +90,8 @@ pub(super) async fn run_move(
 }
 
 fn list(session: &Session<'_>, storages: &[v1::Storage]) -> Result<(), Failure> {
-    let mut table = Table::new(&["NAME", "PATH", "SIZE", "FREE", "PROVISIONED", "NODES"]);
+    let mut table =
+        Table::new(&["NAME", "PATH", "SIZE", "FREE", "PROVISIONED", "NODES", "FULL IN"]);
     for storage in storages {
         let passed = storage.checks.iter().filter(|check| check.problem.is_empty()).count();
         table.row(vec![
@@ -100,6 +101,7 @@ fn list(session: &Session<'_>, storages: &[v1::Storage]) -> Result<(), Failure> 
             measured(storage, storage.free_bytes),
             describe(storage.provisioned_bytes),
             format!("{passed}/{} ok", storage.checks.len()),
+            full_in(storage).unwrap_or_else(|| "-".to_owned()),
         ]);
     }
     session.output.table(&storages.iter().map(storage_json).collect(), &table, "no storages")?;
@@ -124,6 +126,7 @@ fn show(session: &Session<'_>, storage: &v1::Storage) -> Result<(), Failure> {
             .add("Path", &storage.path)
             .add("Size", measured(storage, storage.total_bytes))
             .add("Free", measured(storage, storage.free_bytes))
+            .add("Growth", growth(storage))
             .add("Provisioned", describe(storage.provisioned_bytes))
             .add("New disks", if storage.encrypt { "encrypted" } else { "plain" });
         for v1::StorageCheck { node, problem } in &storage.checks {
@@ -136,6 +139,21 @@ fn show(session: &Session<'_>, storage: &v1::Storage) -> Result<(), Failure> {
     })?;
     warn_if_low(session, storage);
     Ok(())
+}
+
+fn full_in(storage: &v1::Storage) -> Option<String> {
+    Some(coarse(storage.full_in_s?.saturating_mul(1000)))
+}
+
+fn growth(storage: &v1::Storage) -> String {
+    match (storage.growth_bytes_per_day, full_in(storage)) {
+        (None, _) => String::new(),
+        (Some(0), _) => "none".to_owned(),
+        (Some(bytes), None) => format!("{} a day", describe(bytes)),
+        (Some(bytes), Some(time)) => {
+            format!("{} a day; full in {time} at this rate", describe(bytes))
+        }
+    }
 }
 
 fn warn_if_low(session: &Session<'_>, storage: &v1::Storage) {

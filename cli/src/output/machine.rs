@@ -53,6 +53,19 @@ pub fn vms(vms: &[v1::Vm]) -> Table {
     table
 }
 
+/// The protections of a VM, by name.
+pub fn protections(
+    vm: &v1::VmProtection,
+) -> impl Iterator<Item = (&'static str, &v1::ProtectionStatus)> {
+    let all = [
+        ("failover", &vm.failover),
+        ("backup", &vm.backup),
+        ("replication", &vm.replication),
+        ("standby", &vm.standby),
+    ];
+    all.into_iter().filter_map(|(name, status)| Some((name, status.as_ref()?)))
+}
+
 /// The cell `NOTE` of a VM.
 fn all_notes(vm: &v1::Vm) -> String {
     let mut notes = Vec::new();

@@ -14,6 +14,7 @@ mod cluster_recovery;
 mod escape_tests;
 pub mod incident;
 mod json;
+mod load;
 mod machine;
 mod measures;
 mod plan;
@@ -36,7 +37,8 @@ use serde_json::Value;
 
 pub use bellwether_types::text::escape;
 pub use json::{ToJson, status_json};
-pub use machine::{checkpoints, ip_addresses, violation, vm, vms};
+pub use load::Listing;
+pub use machine::{checkpoints, ip_addresses, protections, violation, vm, vms};
 pub use measures::{copied, disk_progress};
 pub use plan::migration_plan;
 pub use progress::{Progress, task_title};

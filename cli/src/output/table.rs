@@ -29,6 +29,22 @@ impl Table {
         self.inner.add_row(cells.iter().map(|cell| escape(cell)));
     }
 
+    /// Adds columns, with one list of cells for each row. They go at the end, but before a last column of free text.
+    pub fn add_columns(&mut self, header: &[&str], cells: Vec<Vec<String>>) {
+        let texts = |row: &comfy_table::Row| Vec::from_iter(row.cell_iter().map(|it| it.content()));
+        let old_header = self.inner.header().map(texts).unwrap_or_default();
+        let mut titles = Vec::from_iter(old_header.iter().map(String::as_str));
+        let at = titles.len() - usize::from(titles.last() == Some(&"NOTE"));
+        titles.splice(at..at, header.iter().copied());
+        let mut wider = Self::new(&titles);
+        for (row, cells) in self.inner.row_iter().zip(cells) {
+            let mut row = texts(row);
+            row.splice(at..at, cells.iter().map(|cell| escape(cell)));
+            wider.inner.add_row(row);
+        }
+        *self = wider;
+    }
+
     pub fn is_empty(&self) -> bool {
         self.inner.is_empty()
     }

@@ -39,6 +39,7 @@ mod handover;
 mod hotplug;
 mod identities;
 mod jail;
+mod load;
 mod logins;
 mod lost_seal;
 mod mac_addresses;

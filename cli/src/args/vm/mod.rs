@@ -94,8 +94,10 @@ pub enum VmCommand {
     Firewall(VmFirewallArgs),
     Quarantine(QuarantineArgs),
     /// List the VMs with their state, node, address and tags
-    #[command(after_help = "Examples:\n  bell vm list\n  bell vm list shop tag:tier=web\n  \
-        bell vm list --tag tier=web --state running\n  bell vm list --node n2 --watch")]
+    #[command(
+        after_help = "Examples:\n  bell vm list\n  bell vm list --wide\n  bell vm list shop tag:tier=web\n  \
+        bell vm list --tag tier=web --state running\n  bell vm list --node n2 --watch"
+    )]
     List(VmListArgs),
     /// Show a VM's state and configuration
     #[command(alias = "status", after_help = "Example:\n  bell vm show web-1")]

@@ -90,6 +90,9 @@ pub struct VmListArgs {
     /// List only the VMs with this text in their name, description, a tag or an address, in upper or lower case
     #[arg(long, value_name = "TEXT")]
     pub search: Option<String>,
+    /// Also show what each VM uses now, its uptime and its protection
+    #[arg(long)]
+    pub wide: bool,
     /// Keep running, and show the list again whenever it changes
     #[arg(short, long)]
     pub watch: bool,

@@ -8,15 +8,17 @@ use tokio::time::{Instant, sleep};
 
 use super::{if_implemented, name_of};
 use crate::args::VmListArgs;
-use crate::client::{Cluster, Machines};
+use crate::client::{Cluster, Machines, Monitoring};
 use crate::commands::access::require_version;
 use crate::commands::{Session, node};
 use crate::exit::{Exit, Failure, Subject};
-use crate::output::{ToJson, vms as vms_table};
+use crate::output::{Listing, ToJson, vms as vms_table};
 use crate::watch::before;
 
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 const WHAT: &str = "list the VMs";
+/// The most VMs that `ListVmLoad` takes.
+const LOADS_AT_ONCE: usize = 1_000;
 
 pub async fn run(session: &Session<'_>, args: VmListArgs) -> Result<(), Failure> {
     let cluster = session.cluster()?;
@@ -51,27 +53,49 @@ pub async fn run(session: &Session<'_>, args: VmListArgs) -> Result<(), Failure>
     } else {
         all(&cluster).await?
     };
+    let first = listing(&cluster, &vms, args.wide).await?;
     if !args.watch {
-        return session.output.table(&vms.to_json(), &vms_table(&vms), empty);
+        return session.output.table(&first.json, &first.table, empty);
     }
+    let next = async || listing(&cluster, &find(&cluster, &filter).await?, args.wide).await;
     // With `--watch`, reaching the timeout is the expected end.
-    before(cluster.deadline(), watch(session, &cluster, &filter, vms, empty))
-        .await
-        .unwrap_or(Ok(()))
+    before(cluster.deadline(), watch(session, &cluster, first, next, empty)).await.unwrap_or(Ok(()))
 }
 
-/// Shows `vms`, and shows the list again whenever it changes. Keeps working across a change of leader.
+async fn listing(cluster: &Cluster, vms: &[v1::Vm], wide: bool) -> Result<Listing, Failure> {
+    let mut listing = Listing { json: vms.to_json(), table: vms_table(vms) };
+    if wide && !vms.is_empty() {
+        listing.add_vm_load(vms, &loads(cluster, vms).await?);
+    }
+    Ok(listing)
+}
+
+async fn loads(cluster: &Cluster, vms: &[v1::Vm]) -> Result<Vec<v1::VmLoad>, Failure> {
+    const WHAT: &str = "read the load of the VMs";
+    let mut loads = Vec::new();
+    for vms in vms.chunks(LOADS_AT_ONCE) {
+        let request = v1::ListVmLoadRequest { vms: vms.iter().map(|vm| vm.id.clone()).collect() };
+        let call = async |mut client: Monitoring| client.list_vm_load(request.clone()).await;
+        let mut stream = cluster.query(WHAT, &Subject::Cluster, call).await?;
+        let broken = |status| Failure::from_status(WHAT, &Subject::Cluster, &status);
+        while let Some(load) = stream.message().await.map_err(broken)? {
+            loads.push(load);
+        }
+    }
+    Ok(loads)
+}
+
+/// Shows `listing`, and shows the list again whenever it changes. Keeps working across a change of leader.
 async fn watch(
     session: &Session<'_>,
     cluster: &Cluster,
-    filter: &v1::FindVmsRequest,
-    mut vms: Vec<v1::Vm>,
+    mut listing: Listing,
+    next: impl AsyncFn() -> Result<Listing, Failure>,
     empty: &str,
 ) -> Result<(), Failure> {
     let mut shown = None;
     loop {
-        let json = vms.to_json();
-        let table = vms_table(&vms);
+        let Listing { json, table } = listing;
         let look =
             Some(if session.output.is_json() { json.to_string() } else { table.render(None) });
         if look != shown {
@@ -79,9 +103,9 @@ async fn watch(
             shown = look;
         }
         let mut has_warned = false;
-        vms = loop {
+        listing = loop {
             sleep(WATCH_INTERVAL).await;
-            match find(cluster, filter).await {
+            match next().await {
                 Ok(found) => break found,
                 Err(failure) if !matches!(failure.exit, Exit::Unreachable | Exit::Unknown) => {
                     return Err(failure);

@@ -180,7 +180,8 @@ fn an_interrupted_download_continues_and_never_mixes_two_versions() {
 #[test]
 fn storage_list_shows_problems_and_only_the_default_storage_can_be_moved() {
     let site = Site::new();
-    let listed = site.expect("storage list", 0, "1/2 ok");
+    let listed = site.expect("storage list", 0, "1/2 ok  5 d");
+    site.expect("storage show default", 0, "1 GiB a day; full in 5 d at this rate");
     assert!(listed.stderr.contains("only 5 GiB free") && listed.stderr.contains("n2: not mounted"));
     let shown = site.expect("storage show default -o json", 0, "").json();
     assert!(shown["checks"][0]["problem"].is_null() && shown["low_on_space"] == true);

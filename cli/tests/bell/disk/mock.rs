@@ -136,6 +136,8 @@ impl State {
             total_bytes: 100 << 30,
             free_bytes: 5 << 30,
             low_on_space: true,
+            growth_bytes_per_day: Some(1 << 30),
+            full_in_s: Some(5 * 86_400),
             checks: vec![check("n1", ""), check("n2", "not mounted")],
             ..Default::default()
         };

@@ -3,6 +3,7 @@
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
+use bellwether_cluster_tests::wait_for;
 use bellwether_types::vm::settings::Purpose;
 use serde_json::json;
 
@@ -32,6 +33,7 @@ pub const OPERATIONS: &[Operation] = &[
     operation!("vm rename", 6, rename),
     operation!("vm set --after", 2, set_start_order),
     operation!("vm screenshot and send-keys", 2, use_screen),
+    operation!("vm list --wide", 1, read_load, Need::Release(V0_4)),
     operation!("pool add and remove", 1, visit_pool),
     operation!("vm quarantine", 4, quarantine),
     operation!("vm quarantine --release", 6, release),
@@ -223,6 +225,23 @@ async fn use_screen(soak: &mut Soak) -> Result<()> {
     soak.command(vm.site, &format!("vm send-keys {} shift", vm.name)).await?;
     soak.command(vm.site, &format!("vm screenshot {} --to {}", vm.name, file.display())).await?;
     soak.check_guests(|it| it.key == vm.key).await
+}
+
+/// A running VM is measured, whatever has happened to it and to the leader. The forecasts read the history's files.
+async fn read_load(soak: &mut Soak) -> Result<()> {
+    let vm = soak.vm(Vm::is_running)?;
+    soak.log(vm.site, &format!("bell vm list --wide # until {} is measured", vm.name));
+    wait_for("the load of a running VM", soak.timeout, async || {
+        let vms = soak.json(vm.site, "vm list --wide").await?;
+        let row = items(&vms).iter().find(|row| row["load"]["vm"] == *vm.name);
+        let load = &row.context("the list lacks the VM")?["load"];
+        ensure!(load["usage"]["memory_bytes"].as_u64() > Some(0), "{load}");
+        let storages = soak.json(vm.site, "storage list").await?;
+        let has_trend = items(&storages).iter().any(|it| it["growth_bytes_per_day"].is_u64());
+        ensure!(has_trend, "{storages}");
+        Ok(Some(()))
+    })
+    .await
 }
 
 async fn visit_pool(soak: &mut Soak) -> Result<()> {
