@@ -23,6 +23,14 @@ export function bytes(value: number): string {
   return `${short(value / 1024 ** power)} ${UNITS[power] ?? ''}`;
 }
 
+export function rate(bytesPerSecond: number): string {
+  return `${bytes(bytesPerSecond)}/s`;
+}
+
+export function percent(value: number): string {
+  return `${short(value)} %`;
+}
+
 export function mib(value: number): string {
   return bytes(value * MIB);
 }
@@ -38,13 +46,18 @@ export function duration(ms: number): string {
   return pair(s / 86_400, 'd', (s % 86_400) / 3600, 'h');
 }
 
+/** A duration in its largest unit. */
+export function roughly(ms: number): string {
+  return duration(Math.round(ms / 1000) * 1000)
+    .split(' ', 2)
+    .join(' ');
+}
+
 /** `5 min ago` or `in 3 d`, by the leader's clock. */
 export function ago(atMs: number): string {
   const ms = now() - atMs;
   if (Math.abs(ms) < 5000) return 'just now';
-  const rough = duration(Math.round(Math.abs(ms) / 1000) * 1000)
-    .split(' ', 2)
-    .join(' ');
+  const rough = roughly(Math.abs(ms));
   return ms > 0 ? `${rough} ago` : `in ${rough}`;
 }
 

@@ -29,6 +29,7 @@ import {
 } from './browser.js';
 import { bell, consoleUrl, control, EMULATED_BOOT, eventually, NODES, setting, withProvider } from './cluster.js';
 import { showsLostHost, showsLostLeader } from './incidents.js';
+import { showLoad } from './load.js';
 
 const VM = 'browser-1';
 const MARKUP = '<img src=x onerror=alert(1)><b>bold</b>';
@@ -518,6 +519,8 @@ step('a session outlasts the leader, and a tab on the leader names the other con
   await healthy(page);
   await Promise.all([onLeader.close(), page.close()]);
 });
+
+showLoad(admin, VM);
 
 step('the console says when there is no quorum, keeps its data, and recovers', async () => {
   await visit(admin, '/vms');

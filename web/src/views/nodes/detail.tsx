@@ -45,7 +45,7 @@ export function NodePage({ name }: { name: string }) {
             {tab === 'vms' && <VmBrowser node={node.name} />}
             {tab === 'events' && <EventsCard about={['node', node.name]} />}
             {!tab && <Summary node={node} />}
-            {!tab && <Usage load={() => ok(api.GET('/nodes/{node}/usage', { params }))} />}
+            {!tab && <Usage load={(query) => ok(api.GET('/nodes/{node}/history', { params: { ...params, query } }))} />}
           </>
         )}
       </Loaded>

@@ -1,7 +1,6 @@
 import { api, ok } from '../../api/client';
 import type { Node, Schema } from '../../api/types';
-import { count, duration } from '../../format';
-import { MemoryMeter, VcpuMeter } from '../../parts/capacity';
+import { duration } from '../../format';
 import { NodePhase } from '../../parts/states';
 import { useQuery } from '../../state/query';
 import { path, usePath } from '../../state/router';
@@ -11,6 +10,7 @@ import { AddButton, rowMenu } from '../shared/actions';
 import { nodeActions } from './actions';
 import { NodePage, place, REFRESH_MS } from './detail';
 import { WhatIf } from './forecast';
+import { useLoadColumns } from './load';
 import { AddHost, controllerRemoval } from './members';
 import { LiveValidation, Validation } from './validation';
 
@@ -57,6 +57,7 @@ function NodeList() {
 }
 
 function NodeTable({ nodes }: { nodes: Node[] }) {
+  const load = useLoadColumns();
   return (
     <Table
       label="Nodes"
@@ -80,9 +81,7 @@ function NodeTable({ nodes }: { nodes: Node[] }) {
             node.quarantine_left_s > 0 && <Badge tone="warn">Quarantined</Badge>,
           ],
         },
-        { title: 'Memory', cell: (node) => <MemoryMeter node={node} />, sort: (node) => node.memory_used_mib },
-        { title: 'vCPUs', cell: (node) => <VcpuMeter node={node} />, sort: (node) => node.vcpus_used },
-        { title: 'VMs', kind: 'number', cell: (node) => count(node.vms.length) },
+        ...load,
         { title: 'Fence proofs', cell: (node) => <Proofs node={node} /> },
         nodes.some(place) && { title: 'Location', cell: place },
         {

@@ -1,7 +1,7 @@
 import { useState } from 'preact/hooks';
 import { api, ok } from '../../api/client';
 import type { Schema } from '../../api/types';
-import { bytes, plural, sentence } from '../../format';
+import { bytes, plural, roughly, sentence } from '../../format';
 import { useQuery } from '../../state/query';
 import { navigate, path, usePath } from '../../state/router';
 import { can, canAnywhere } from '../../state/session';
@@ -96,6 +96,7 @@ function List({ storages, edited }: { storages: Storage[]; edited: () => void })
         },
         { title: 'Status', cell: (it) => <Health storage={it} /> },
         { title: 'Used', cell: (it) => it.total_bytes > 0 && <Space storage={it} /> },
+        { title: 'Full in', kind: 'number', cell: fullIn, sort: (it) => it.full_in_s ?? Number.MAX_SAFE_INTEGER },
         { title: 'Provisioned', kind: 'number', cell: (it) => bytes(it.provisioned_bytes) },
         { title: 'New disks', cell: (it) => (it.encrypt ? 'Encrypted' : 'Plain') },
         { title: 'Path', kind: 'text', cell: (it) => <span class="mono">{it.path}</span> },
@@ -125,6 +126,15 @@ function Space({ storage: { name, total_bytes, free_bytes } }: { storage: Storag
       text={`${bytes(used)} of ${bytes(total_bytes)}`}
     />
   );
+}
+
+function fullIn({ full_in_s }: Storage): string {
+  return full_in_s === null ? '' : roughly(Math.max(full_in_s, 1) * 1000);
+}
+
+function growth({ growth_bytes_per_day: perDay }: Storage): string {
+  if (perDay === null) return 'Its growth is still being measured';
+  return perDay > 0 ? `Grows by ${bytes(perDay)} a day` : 'Its used space does not grow';
 }
 
 function removal({ name, path: directory }: Storage, edited: () => void) {
@@ -173,6 +183,9 @@ function Detail({ storage, edited }: { storage: Storage; edited: () => void }) {
       <div class="stats">
         <Stat label="Free" value={bytes(storage.free_bytes)}>
           <Space storage={storage} />
+        </Stat>
+        <Stat label="Full in" value={fullIn(storage) || '–'}>
+          {growth(storage)}
         </Stat>
         <Stat label="Provisioned" value={bytes(storage.provisioned_bytes)}>
           Disks take space only as they are written

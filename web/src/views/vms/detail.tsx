@@ -105,7 +105,7 @@ function Sections({ seen, base }: { seen: Seen; base: string }) {
       />
       <Notices vm={vm} />
       {!tab && <Summary seen={seen} />}
-      {!tab && <Usage load={() => ok(api.GET('/vms/{vm}/usage', about(vm)))} />}
+      {!tab && <Usage load={(query) => ok(api.GET('/vms/{vm}/history', { params: { ...about(vm).params, query } }))} />}
       {tab === 'screen' && hasScreen && <Screen vm={vm} />}
       {tab === 'console' && hasConsole && <Console vm={vm} />}
       {tab === 'hardware' && <Hardware seen={seen} />}

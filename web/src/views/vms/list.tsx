@@ -1,7 +1,7 @@
 import { useState } from 'preact/hooks';
 import { api, ok } from '../../api/client';
 import type { Schema, Vm } from '../../api/types';
-import { mib, plural, quoted, sentence } from '../../format';
+import { plural, quoted, sentence } from '../../format';
 import { nameOf } from '../../parts/names';
 import { allPages } from '../../parts/paging';
 import { NodeLink, VM_STATES, VmState } from '../../parts/states';
@@ -11,6 +11,7 @@ import { can, canAnywhere } from '../../state/session';
 import { Button, Card, Empty, Loaded, Menu, Pager, SearchField, Select, Table, Time, type Column } from '../../ui';
 import { BULK_PERMISSIONS, vmActions } from './actions';
 import { CreateVmButton } from './create';
+import { useLoadColumns } from './load';
 
 const PAGE_SIZE = 50;
 const TAGS_SHOWN = 2;
@@ -28,6 +29,7 @@ export function VmBrowser({ node }: { node?: string }) {
   const [selected, setSelected] = useState<string[]>([]);
   // Actions apply only to what the list has.
   const chosen = query.data?.vms.filter((vm) => selected.includes(vm.id)) ?? [];
+  const load = useLoadColumns(query.data?.vms);
   const isFiltered = Object.values(typed).some(Boolean);
 
   return (
@@ -50,7 +52,7 @@ export function VmBrowser({ node }: { node?: string }) {
                 empty={isFiltered ? <NoMatch /> : <NoVms node={node} />}
                 columns={[
                   BULK_PERMISSIONS.some(canAnywhere) && selection(selected, setSelected),
-                  ...columns(vms, !node && vms.some((vm) => vm.node)),
+                  ...columns(vms, !node && vms.some((vm) => vm.node), load),
                 ]}
               />
               <Pager {...{ first, total, onPrevious, onNext }} shown={vms.length} />
@@ -155,7 +157,7 @@ function selection(selected: string[], select: (ids: string[]) => void): Column<
   };
 }
 
-function columns(vms: Vm[], withNode: boolean): (Column<Vm> | false)[] {
+function columns(vms: Vm[], withNode: boolean, load: Column<Vm>[]): (Column<Vm> | false)[] {
   return [
     {
       title: 'Name',
@@ -174,8 +176,7 @@ function columns(vms: Vm[], withNode: boolean): (Column<Vm> | false)[] {
       ),
     },
     withNode && { title: 'Node', cell: ({ node }) => node && <NodeLink name={node} /> },
-    { title: 'vCPUs', kind: 'number', cell: (vm) => vm.spec?.vcpus },
-    { title: 'Memory', kind: 'number', cell: (vm) => mib(vm.spec?.memory_mib ?? 0) },
+    ...load,
     { title: 'Address', cell: ({ addresses: [first] }) => first && <span class="mono">{first}</span> },
     vms.some((vm) => vm.pool) && { title: 'Pool', cell: (vm) => vm.pool },
     { title: 'Tags', cell: (vm) => tagLinks(vm, TAGS_SHOWN) },
