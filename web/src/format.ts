@@ -1,3 +1,4 @@
+import { withPlaces } from './places';
 import { now } from './state/live';
 
 const UNITS = ['B', 'KiB', 'MiB', 'GiB', 'TiB', 'PiB'];
@@ -72,9 +73,9 @@ export function dateTime(atMs: number): string {
   return local.toISOString().slice(0, 19).replace('T', ' ');
 }
 
-/** The cluster marks commands and names with backticks. */
+/** The cluster marks commands and names with backticks. A command becomes its place in the console. */
 export function quoted(text: string): string {
-  return text.replace(/`([^`]*)`?/g, '“$1”');
+  return withPlaces(text).replace(/`([^`]*)`?/g, '“$1”');
 }
 
 /** Begins a text with a capital letter, unless its first word may be a name. */

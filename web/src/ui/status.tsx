@@ -66,7 +66,7 @@ export function Notice({
     <div class={`notice tone-${tone}`} role={tone === 'error' ? 'alert' : undefined}>
       <Icon name={tone} />
       <div>
-        {title && <strong>{title}</strong>}
+        {title && <strong>{quoted(title)}</strong>}
         {children && <div>{typeof children === 'string' ? quoted(children) : children}</div>}
       </div>
     </div>

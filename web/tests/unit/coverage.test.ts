@@ -1,6 +1,6 @@
 import assert from 'node:assert/strict';
-import { readdirSync, readFileSync } from 'node:fs';
 import { test } from 'node:test';
+import { read, sources } from './sources';
 
 /** The operations that the console does not use, each with the reason. */
 const UNUSED: Record<string, string> = {
@@ -22,11 +22,6 @@ const UNUSED: Record<string, string> = {
   'POST /vms/{vm}/send-keys': 'the screen sends keys over VNC',
 };
 
-function sources(): string[] {
-  const names = readdirSync('src', { recursive: true, encoding: 'utf8' }).filter((it) => /(?<!\.d)\.tsx?$/.test(it));
-  return names.map((name) => readFileSync(`src/${name}`, 'utf8'));
-}
-
 /** Each way in which the source names a route, with the method that this implies. */
 const CALLS = [
   ['', /(?:api\.|stream(?:<.*>)?\(\s*'|method: '|open\(')(?<method>GET|POST|PUT|PATCH|DELETE)(?:\(|', (?:route: )?)/],
@@ -36,7 +31,7 @@ const CALLS = [
 
 function used(): Set<string> {
   const found = new Set<string>();
-  for (const source of sources()) {
+  for (const [, source] of sources('src', /(?<!\.d)\.tsx?$/)) {
     const text = source.replace(/\s+\./g, '.');
     const verbs = [...text.matchAll(/verb: '(\w+)',/g)].map((it) => it[1] ?? '');
     for (const [implied, call] of CALLS) {
@@ -54,7 +49,7 @@ function shape(operation: string): string {
 }
 
 void test('every operation of the API is used, or listed with a reason', () => {
-  const { paths } = JSON.parse(readFileSync('../docs/reference/openapi.json', 'utf8')) as {
+  const { paths } = JSON.parse(read('../docs/reference/openapi.json')) as {
     paths: Record<string, object>;
   };
   const all = Object.entries(paths).flatMap(([path, methods]) =>

@@ -106,7 +106,7 @@ export function ForecastView({ forecast }: { forecast: Forecast }) {
               { title: 'VM', cell: (it) => <span class="strong">{it.vm}</span> },
               { title: 'Nodes', cell: (it) => <Route from={it.from} to={it.to} /> },
               { title: 'Downtime', kind: 'number', cell: (it) => duration(it.outage_ms) },
-              { title: 'Why there', kind: 'text', cell: (it) => <span class="muted">{it.why}</span> },
+              { title: 'Why there', kind: 'text', cell: (it) => <span class="muted">{quoted(it.why)}</span> },
             ]}
           />
           {moves.pager}

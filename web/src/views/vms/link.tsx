@@ -2,6 +2,7 @@
 
 import { BASE } from '../../api/client';
 import type { Vm } from '../../api/types';
+import { quoted } from '../../format';
 import { Badge } from '../../ui';
 import { isUp } from './requests';
 
@@ -58,7 +59,7 @@ export function LinkStatus({ vm, open, notice }: { vm: Vm; open: boolean; notice
     <span role="status" class="row">
       {open && <Badge tone="ok">Connected{vm.node && ` on ${vm.node}`}</Badge>}
       {!open && (isUp(vm) ? <Badge tone="busy">Connecting</Badge> : <Badge>Waiting for the VM to run</Badge>)}
-      <span class="muted">{notice}</span>
+      <span class="muted">{quoted(notice)}</span>
     </span>
   );
 }

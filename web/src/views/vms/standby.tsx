@@ -1,6 +1,6 @@
 import { api, ok } from '../../api/client';
 import type { Schema } from '../../api/types';
-import { bytes, mib, sentence } from '../../format';
+import { bytes, mib, quoted, sentence } from '../../format';
 import { nameOf } from '../../parts/names';
 import { useQuery } from '../../state/query';
 import { can } from '../../state/session';
@@ -12,7 +12,7 @@ const TONES = { ready: 'ok', starting: 'warn', failed: 'error', blocked: 'error'
 const milliseconds = (us: number) => `${(us / 1000).toFixed(1)} ms`;
 
 function detail({ state, node, reason, latency_us, bytes_per_s, paused_percent }: Schema<'Standby'>): string {
-  if (state !== 'ready') return reason;
+  if (state !== 'ready') return quoted(reason);
   if (latency_us === 0) return node && `on ${node}`;
   const cost = `adds ${milliseconds(latency_us)}, sends ${bytes(bytes_per_s)}/s`;
   return `${node && `on ${node}, `}${cost}, stops the guest ${paused_percent}% of the time`;
@@ -38,7 +38,7 @@ function Plan({ plan: { node, why, memory_mib, cost } }: { plan: Schema<'Standby
   return (
     <Facts
       items={[
-        ['Standby', node ? `On ${node}, where it reserves ${mib(memory_mib)}` : `Not possible: ${why}`],
+        ['Standby', node ? `On ${node}, where it reserves ${mib(memory_mib)}` : `Not possible: ${quoted(why)}`],
         !!cost && ['Dirty rate', `${bytes(cost.bytes_per_s)}/s`],
         !!cost && ['Added latency', latency],
         !!cost?.latency_us && ['Slowdown', `About ${cost.slowdown_percent}%`],
