@@ -1,6 +1,7 @@
 import createClient from 'openapi-fetch';
 import { createStore } from '../state/store';
 import { ApiError, errorFromBody, unreachable } from './error';
+import { sortLists } from './order';
 import type { paths } from './schema';
 
 export const BASE = '/api/v1';
@@ -47,9 +48,11 @@ type Routes = { [Path in keyof paths as Path extends `${typeof BASE}${infer Rest
 /** The typed REST client, with paths below `/api/v1`. Its calls throw an `ApiError` if they fail. */
 export const api = createClient<Routes, 'application/json'>({ baseUrl: BASE, headers: CSRF, fetch: send });
 
-/** The body of a reply. */
-export async function ok<T>(call: Promise<{ data?: T }>): Promise<T> {
-  return (await call).data as T;
+/** The body of a reply, with its lists of named things in natural order. */
+export async function ok<T>(call: Promise<{ data?: T; response?: Response }>): Promise<T> {
+  const { data, response } = await call;
+  sortLists(response?.url ?? '', data);
+  return data as T;
 }
 
 /** The body of a reply, and the header that makes an edit fail if someone else has changed the resource since. */

@@ -1,4 +1,5 @@
 import { toChildArray, type ComponentChildren } from 'preact';
+import { compareNames } from '../search';
 
 export type SortKey = string | number;
 
@@ -6,7 +7,6 @@ const SIZES = ['B', 'KiB', 'MiB', 'GiB', 'TiB', 'PiB'].map((unit, power) => [uni
 const UNITS = new Map([...SIZES, ...Object.entries({ '': 1, ms: 1, s: 1e3, min: 6e4, h: 36e5, d: 864e5 })]);
 /** The properties in which components such as `Time` and `VmState` get what they show. */
 const SHOWN = ['ms', 'name', 'names', 'state', 'phase', 'outcome', 'children'];
-const collator = new Intl.Collator(undefined, { numeric: true });
 
 /** What a cell shows first; empty if a component keeps that to itself. */
 export function keyOf(cell: ComponentChildren): SortKey {
@@ -26,5 +26,5 @@ function amount(key: SortKey): number {
 }
 
 export function compare(a: SortKey, b: SortKey): number {
-  return amount(a) - amount(b) || collator.compare(String(a), String(b));
+  return amount(a) - amount(b) || compareNames(String(a), String(b));
 }

@@ -1,6 +1,7 @@
 import { useState } from 'preact/hooks';
 import type { Schema } from '../../api/types';
 import { bytes, dateTime, duration, quoted } from '../../format';
+import { matchesAll } from '../../search';
 import { useQuery } from '../../state/query';
 import { path, setSearch, useSearch } from '../../state/router';
 import { can } from '../../state/session';
@@ -25,7 +26,7 @@ export function History({ repositories }: SectionProps) {
     live: false,
     everyMs: LIST_MS,
   });
-  const matches = (it: Backup) => !deleted.includes(it.id) && it.vm_name.toLowerCase().includes(text.toLowerCase());
+  const matches = (it: Backup) => !deleted.includes(it.id) && matchesAll(text, it.vm_name);
   const onDeleted = (id: string) => setDeleted((old) => [...old, id]);
   return (
     <>

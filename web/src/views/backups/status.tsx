@@ -1,6 +1,7 @@
 import { api, ok } from '../../api/client';
 import type { Schema } from '../../api/types';
 import { count, plural, sentence } from '../../format';
+import { matchesAll } from '../../search';
 import { now } from '../../state/live';
 import { useQuery } from '../../state/query';
 import { navigate, path, setSearch, useSearch } from '../../state/router';
@@ -51,7 +52,7 @@ export function Status({ repositories }: SectionProps) {
   const search = useSearch();
   const [text, state] = [search.get('q') ?? '', search.get('state') ?? ''];
   const states = Object.entries(STATES).map(([value, [, label]]): Option => [value, label]);
-  const matches = (it: Row) => it.vm.toLowerCase().includes(text.toLowerCase()) && (!state || stateOf(it) === state);
+  const matches = (it: Row) => matchesAll(text, it.vm, ...it.policies) && (!state || stateOf(it) === state);
   return (
     <Loaded query={query}>
       {({ vms }) => (

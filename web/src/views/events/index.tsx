@@ -1,5 +1,6 @@
 import type { ClusterEvent } from '../../api/types';
 import { EventTable, useEvents } from '../../parts/events';
+import { matchesAll } from '../../search';
 import { setSearch, useSearch } from '../../state/router';
 import { Card, Loaded, Page, SearchField, Select } from '../../ui';
 
@@ -14,8 +15,7 @@ export default function Events() {
   const text = search.get('search') ?? '';
   const level = search.get('level') ?? '';
   const matches = (event: ClusterEvent) =>
-    (!level || event.level === level || event.level === 'error') &&
-    `${event.text} ${event.vm} ${event.node}`.toLowerCase().includes(text.toLowerCase());
+    (!level || event.level === level || event.level === 'error') && matchesAll(text, event.text, event.vm, event.node);
   return (
     <Page title="Events" description="What the cluster has noticed and done.">
       <div class="toolbar">

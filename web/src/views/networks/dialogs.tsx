@@ -2,6 +2,7 @@ import { useState } from 'preact/hooks';
 import { api } from '../../api/client';
 import type { Schema } from '../../api/types';
 import { lines, plural } from '../../format';
+import { compareNames } from '../../search';
 import { hasVersion } from '../../state/session';
 import { Checkbox, FormDialog, Notice, NumberField, SelectField, TextArea, TextField, useForm } from '../../ui';
 import { NameField } from '../shared/fields';
@@ -107,7 +108,7 @@ export function EditAddressFilter({ network }: { network: Network }) {
 }
 
 export function AddForward({ network: { name, members } }: { network: Network }) {
-  const vms = [...new Set(members.map((it) => it.vm))];
+  const vms = [...new Set(members.map((it) => it.vm))].sort(compareNames);
   const { values, bind } = useForm({ protocol: DEFAULT_PROTOCOL, port: 0, vm: vms[0] ?? '', to_port: 22 });
   const add = () =>
     api.POST('/networks/{network}/forwards', { params: { path: { network: name } }, body: { forward: values } });

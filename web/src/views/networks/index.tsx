@@ -1,4 +1,5 @@
 import { api, ok } from '../../api/client';
+import { byName } from '../../api/order';
 import type { Schema } from '../../api/types';
 import { count, plural, sentence } from '../../format';
 import { useQuery } from '../../state/query';
@@ -151,7 +152,7 @@ function Detail({ network }: { network: Network }) {
       <Card title="Members">
         <Table
           label="Members"
-          rows={network.members}
+          rows={network.members.toSorted(byName)}
           empty={
             <Empty icon="vm" title="No VM is on this network">
               Choose it when you create a VM or add a NIC.

@@ -1,5 +1,6 @@
 import { stream } from '../../api/stream';
 import { count } from '../../format';
+import { compareNames } from '../../search';
 import { path } from '../../state/router';
 import { Tag } from '../../ui';
 import './shared.css';
@@ -20,12 +21,15 @@ export function Links({ names, href, max = 4 }: { names: string[]; href: (name: 
   if (names.length === 0) return <span class="muted">–</span>;
   return (
     <span class="links">
-      {names.slice(0, max).map((name, index) => [
-        index > 0 && ', ',
-        <a key={name} href={href(name)}>
-          {name}
-        </a>,
-      ])}
+      {names
+        .toSorted(compareNames)
+        .slice(0, max)
+        .map((name, index) => [
+          index > 0 && ', ',
+          <a key={name} href={href(name)}>
+            {name}
+          </a>,
+        ])}
       {names.length > max && <span class="muted"> and {count(names.length - max)} more</span>}
     </span>
   );

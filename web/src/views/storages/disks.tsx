@@ -2,6 +2,7 @@ import type { ComponentChildren } from 'preact';
 import { useState } from 'preact/hooks';
 import { api } from '../../api/client';
 import { bytes, GIB } from '../../format';
+import { matchesAll } from '../../search';
 import { setSearch, useSearch } from '../../state/router';
 import { can, poolsWith } from '../../state/session';
 import { startWork } from '../../state/work';
@@ -33,8 +34,7 @@ export function Disks({ storage }: { storage?: string }) {
   const query = useVolumes('disk');
   const search = useSearch().get('q') ?? '';
   const matches = (it: Volume) =>
-    (!storage || it.storage === storage) &&
-    [it.name, it.pool, ...it.used_by].join(' ').toLowerCase().includes(search.toLowerCase());
+    (!storage || it.storage === storage) && matchesAll(search, it.name, it.pool, ...it.used_by);
   const empty = (
     <Empty icon="storage" title={search ? 'No disk matches' : 'No managed disks'}>
       {!search && 'A VM that is created from an image gets one. You can also create a disk here and attach it to a VM.'}

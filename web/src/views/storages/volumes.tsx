@@ -1,4 +1,5 @@
 import { api, ok } from '../../api/client';
+import { byName } from '../../api/order';
 import type { Schema } from '../../api/types';
 import { sentence } from '../../format';
 import { allPages } from '../../parts/paging';
@@ -12,7 +13,7 @@ export type Volume = Schema<'Volume'>;
 
 export function useVolumes(kind: 'disk' | 'image' | 'export') {
   const page = (page_token: string) => ok(api.GET('/volumes', { params: { query: { kind, page_token } } }));
-  const load = async () => (await allPages(page)).flatMap((it) => it.volumes);
+  const load = async () => (await allPages(page)).flatMap((it) => it.volumes).sort(byName);
   return useQuery(canAnywhere('vm.view') && load, [kind]);
 }
 

@@ -2,6 +2,7 @@ import type { Task } from '../../api/types';
 import { sentence } from '../../format';
 import { OPERATIONS, taskOutcome, taskTitle } from '../../parts/names';
 import { TaskTable, useTasks } from '../../parts/tasks';
+import { matchesAll } from '../../search';
 import { setSearch, usePath, useSearch } from '../../state/router';
 import { Card, Loaded, NotFound, Page, SearchField, Select } from '../../ui';
 import { TaskPage } from './detail';
@@ -36,8 +37,7 @@ function TaskList() {
   const outcome = search.get('outcome');
   const filter = FILTERS.flatMap(({ field }) => (search.get(field) ? `${field}=${search.get(field)}` : []));
   const query = useTasks(filter.map((it) => API_FILTERS[it] ?? it));
-  const matches = (task: Task) =>
-    (!outcome || taskOutcome(task) === outcome) && taskTitle(task).toLowerCase().includes(text.toLowerCase());
+  const matches = (task: Task) => (!outcome || taskOutcome(task) === outcome) && matchesAll(text, taskTitle(task));
   return (
     <Page title="Tasks" description="Open a task to see its timeline.">
       <div class="toolbar">

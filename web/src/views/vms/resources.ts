@@ -1,4 +1,5 @@
 import { api, ok } from '../../api/client';
+import { byName } from '../../api/order';
 import type { Schema } from '../../api/types';
 import { allPages } from '../../parts/paging';
 import { useQuery } from '../../state/query';
@@ -15,7 +16,10 @@ export interface Resources {
 
 export async function volumes(kind: 'disk' | 'image'): Promise<Schema<'Volume'>[]> {
   const pages = await allPages((page_token) => ok(api.GET('/volumes', { params: { query: { kind, page_token } } })));
-  return pages.flatMap((page) => page.volumes).filter((volume) => volume.state === 'ready');
+  return pages
+    .flatMap((page) => page.volumes)
+    .filter((volume) => volume.state === 'ready')
+    .sort(byName);
 }
 
 async function load(): Promise<Resources> {
