@@ -28,10 +28,10 @@ async function secret(page: Page): Promise<string> {
 
 export function administer(page: Page, vm: string): void {
   step('settings change, a host gets its command, and the configuration is backed up', async () => {
-    await open(page, '/cluster', 'Edit settings…');
+    await open(page, '/cluster', 'Edit Placement');
     await field(page, 'Tolerated imbalance (%)').fill('33');
     await submit(page, 'Save');
-    await page.locator('dd').getByText('33', { exact: true }).waitFor();
+    await page.locator('dd').getByText('33 %', { exact: true }).waitFor();
     await button(page, 'Create recovery key…').click();
     await button(page, 'Create').click();
     assert.match(await secret(page), /^bwrk1-/);

@@ -3,6 +3,7 @@ export * from './dialog';
 export * from './fields';
 export * from './icon';
 export * from './layout';
+export * from './manual-link';
 export * from './pager';
 export * from './status';
 export * from './table';

@@ -1,7 +1,9 @@
 import type { ComponentChildren } from 'preact';
 import { useEffect } from 'preact/hooks';
+import { manualPage } from '../manual';
 import { usePath } from '../state/router';
 import { Icon } from './icon';
+import { ManualLink } from './manual-link';
 import { Empty } from './status';
 
 interface PageProps {
@@ -15,6 +17,7 @@ interface PageProps {
 }
 
 export function Page({ title, parent, badge, description, actions, children }: PageProps) {
+  const segments = usePath();
   useEffect(() => {
     document.title = `${title} · Bellwether`;
   }, [title]);
@@ -30,7 +33,10 @@ export function Page({ title, parent, badge, description, actions, children }: P
           </div>
           {description && <p class="muted">{description}</p>}
         </div>
-        <div class="row">{actions}</div>
+        <div class="row">
+          <ManualLink page={manualPage(segments)} />
+          {actions}
+        </div>
       </header>
       {children}
     </div>
@@ -93,19 +99,32 @@ export function Tabs({ tabs }: { tabs: ({ label: string; href: string; count?: n
   );
 }
 
+type Fact = [name: string, value: ComponentChildren, explanation?: string];
+
 /** Names and values. False entries are left out, and an empty value is a dash. */
-export function Facts({ items, wide }: { wide?: boolean; items: ([string, ComponentChildren] | false)[] }) {
+export function Facts({ items, wide }: { wide?: boolean; items: (Fact | false)[] }) {
   return (
     <dl class={wide ? 'facts wide' : 'facts'}>
       {items
         .filter((item) => item !== false)
-        .map(([name, value]) => (
+        .map(([name, value, explanation]) => (
           <div key={name}>
             <dt>{name}</dt>
             <dd>{orDash(value)}</dd>
+            {explanation && <dd class="explanation">{explanation}</dd>}
           </div>
         ))}
     </dl>
+  );
+}
+
+/** Settings that belong together, in a form or a card. */
+export function Group({ title, children }: { title: string; children: ComponentChildren }) {
+  return (
+    <div class="group" role="group" aria-label={title}>
+      <h3 class="divider">{title}</h3>
+      {children}
+    </div>
   );
 }
 

@@ -24,14 +24,14 @@ export default function Cluster() {
     >
       <Loaded query={query}>
         {({ settings, recovery }) => (
-          <div class="columns">
+          <>
+            {recovery && recovery.suspended_access > 0 && can('access.manage') && <SuspendedAccess />}
             {settings && <Settings settings={settings} />}
-            <div class="stack">
-              {recovery && recovery.suspended_access > 0 && can('access.manage') && <SuspendedAccess />}
+            <div class="columns">
               {recovery && <ConfigurationBackup status={recovery} />}
               {can('access.manage') && <Authority />}
             </div>
-          </div>
+          </>
         )}
       </Loaded>
     </Page>

@@ -4,7 +4,7 @@ import type { Schema } from '../../api/types';
 import { MIB, words } from '../../format';
 import { useQuery } from '../../state/query';
 import { navigate } from '../../state/router';
-import { Checkbox, Confirm, FormDialog, NumberField, SelectField, TextField, useForm } from '../../ui';
+import { Checkbox, Confirm, FormDialog, Group, NumberField, SelectField, TextField, useForm } from '../../ui';
 import { NameField } from '../shared/fields';
 
 export type Replication = Schema<'Replication'>;
@@ -19,39 +19,47 @@ function useSettings(old?: Schema<'ReplicationSettings'> | null) {
   });
   const fields = (
     <>
-      <div class="fields">
-        <NumberField
-          label="RPO target (seconds)"
-          required
-          min={2}
-          max={86_400}
-          step="any"
-          hint="The most that a failover should lose"
-          {...bind('rpoS')}
-        />
-        <NumberField
-          label="Journal (minutes)"
-          required
-          step="any"
-          hint="How far back you can recover"
-          {...bind('journalMin')}
-        />
-      </div>
-      <div class="fields">
-        <NumberField label="Bandwidth limit (MiB/s)" step="any" placeholder="No limit" {...bind('mibPerS')} />
+      <Group title="Recovery points">
+        <div class="fields">
+          <NumberField
+            label="RPO target (seconds)"
+            required
+            min={2}
+            max={86_400}
+            step="any"
+            hint="The most that a failover should lose."
+            {...bind('rpoS')}
+          />
+          <NumberField
+            label="Journal (minutes)"
+            required
+            step="any"
+            hint="How far back you can recover."
+            {...bind('journalMin')}
+          />
+        </div>
         <NumberField
           label="Freeze guests every (minutes)"
           step="any"
           placeholder="Never"
-          hint="For application-consistent points"
+          hint="The guest agent freezes the file systems, for an application-consistent point."
           {...bind('freezeMin')}
         />
-      </div>
-      <Checkbox
-        label="Require backups at both sites"
-        hint="A VM that is in a backup policy at one site is not ready until it is in one at the other."
-        {...bind('requireBackups')}
-      />
+      </Group>
+      <Group title="Limits and checks">
+        <NumberField
+          label="Bandwidth limit (MiB/s)"
+          hint="For this replication. Too little makes it miss its RPO."
+          step="any"
+          placeholder="No limit"
+          {...bind('mibPerS')}
+        />
+        <Checkbox
+          label="Require backups at both sites"
+          hint="A VM that is in a backup policy at one site is not ready until it is in one at the other."
+          {...bind('requireBackups')}
+        />
+      </Group>
     </>
   );
   const settings = {

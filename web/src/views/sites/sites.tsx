@@ -3,12 +3,26 @@ import { api, ok } from '../../api/client';
 import type { Schema } from '../../api/types';
 import { bytes, dateTime, duration, GIB, MIB, sentence, words } from '../../format';
 import { can, hasVersion } from '../../state/session';
-import { Badge, Checkbox, FormDialog, Meter, NumberField, Table, TextArea, TextField, Time, useForm } from '../../ui';
+import {
+  Badge,
+  Checkbox,
+  FormDialog,
+  Group,
+  Meter,
+  NumberField,
+  Table,
+  TextArea,
+  TextField,
+  Time,
+  useForm,
+} from '../../ui';
 import { confirmItem, dialogItem, rowMenu } from '../shared/actions';
 import { formatPairs, parsePairs } from '../shared/fields';
 import { showSecret } from '../shared/secret';
 
 type Site = Schema<'Site'>;
+
+const QUOTA_HINT = 'The most space that its replicas may take at this site.';
 
 export function SiteTable({ sites }: { sites: Site[] }) {
   const actions = (site: Site) =>
@@ -73,7 +87,7 @@ function usePairing() {
     <>
       <div class="fields">
         <TextField label="Name of the other site" placeholder="Its cluster's name" {...bind('name')} />
-        <NumberField label="Its quota here (GiB)" placeholder="No limit" {...bind('gib')} />
+        <NumberField label="Its quota here (GiB)" hint={QUOTA_HINT} placeholder="No limit" {...bind('gib')} />
       </div>
       <TextField
         label="Addresses of this site"
@@ -165,20 +179,47 @@ function EditSite({ site }: { site: Site }) {
     });
   return (
     <FormDialog title={`Edit site ${site.name}`} action="Save" onSubmit={save}>
-      <TextField label="Its addresses" required {...bind('addresses')} />
-      <div class="fields">
-        <NumberField label="Its quota here (GiB)" step="any" placeholder="No limit" {...bind('gib')} />
-        <NumberField label="Bandwidth to it (MiB/s)" step="any" placeholder="No limit" {...bind('mibPerS')} />
-      </div>
-      <div class="fields">
-        <TextArea label="Storage mapping" hint="THEIRS=OURS, one on each line" {...bind('storages')} />
-        <TextArea label="Network mapping" hint="THEIRS=OURS, one on each line" {...bind('networks')} />
-      </div>
-      <Checkbox
-        label="Its VMs get only mapped networks"
-        hint="Otherwise they join the network of the same name here."
-        {...bind('onlyMapped')}
-      />
+      <Group title="Link to it">
+        <TextField
+          label="Its addresses"
+          required
+          hint="HOST:PORT of its controllers, separated by commas."
+          {...bind('addresses')}
+        />
+        <NumberField
+          label="Bandwidth to it (MiB/s)"
+          hint="For all replications to that site together."
+          step="any"
+          placeholder="No limit"
+          {...bind('mibPerS')}
+        />
+      </Group>
+      <Group title="Its replicas at this site">
+        <NumberField
+          label="Its quota here (GiB)"
+          hint={QUOTA_HINT}
+          step="any"
+          placeholder="No limit"
+          {...bind('gib')}
+        />
+        <div class="fields">
+          <TextArea
+            label="Storage mapping"
+            hint="Where its disks are stored: THEIRS=OURS, one on each line."
+            {...bind('storages')}
+          />
+          <TextArea
+            label="Network mapping"
+            hint="Which network its VMs join: THEIRS=OURS, one on each line."
+            {...bind('networks')}
+          />
+        </div>
+        <Checkbox
+          label="Its VMs get only mapped networks"
+          hint="Otherwise they join the network of the same name here."
+          {...bind('onlyMapped')}
+        />
+      </Group>
     </FormDialog>
   );
 }

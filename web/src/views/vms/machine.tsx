@@ -160,7 +160,7 @@ function EditMachine({ seen }: { seen: Seen }) {
       />
       <div class="fields">
         <SelectField label="Firmware" options={FIRMWARES} {...bind('firmware')} />
-        <SelectField label="Display" options={DISPLAYS} {...bind('display')} />
+        <SelectField label="Display" hint="VGA gives it a screen." options={DISPLAYS} {...bind('display')} />
         <SelectField label="Boot order" options={[...orders]} {...bind('order')} />
       </div>
       <Checkbox
@@ -175,7 +175,7 @@ function EditMachine({ seen }: { seen: Seen }) {
           {...bind('update_firmware')}
         />
       )}
-      <Checkbox label="TPM 2.0" {...bind('tpm')} />
+      <Checkbox label="TPM 2.0" hint="Windows 11 and BitLocker need one." {...bind('tpm')} />
       <Checkbox label="Hyper-V enlightenments" hint="For Windows guests." {...bind('hyperv')} />
       {!isOff(seen.vm) && <Notice>The change takes effect after the VM's next stop.</Notice>}
     </FormDialog>

@@ -12,6 +12,7 @@ import {
   CheckList,
   Facts,
   FormDialog,
+  Group,
   Loaded,
   NumberField,
   openDialog,
@@ -34,6 +35,18 @@ const PRE_COPY = [
   ['never', 'Never pre-copy'],
 ] as const;
 const DOWNTIME_DEFAULT_MS = 50;
+const HINTS = {
+  priority: 'Higher numbers restart first.',
+  limit: 'After this many automatic restarts, it stays off until you start it.',
+  startAfter: 'VMs that must be running first.',
+  failback: 'When it migrates back to a preferred node: never, immediately, or in UTC hours such as 22-6.',
+  downtime: 'How long a live migration should pause the guest at most.',
+  preCopy: 'For a guest that changes its memory faster than it can be copied.',
+};
+const ARBITERS = {
+  storage: 'If its node loses the controllers, it keeps running while it holds its lock on the storage.',
+  lease: 'If its node loses the controllers, it pauses when the lease expires.',
+};
 
 export function useExplanation(vm: Vm) {
   return useQuery(can('cluster.view') && (() => ok(api.GET('/vms/{vm}/explanation', about(vm)))), [vm.id]);
@@ -66,7 +79,7 @@ function Why({ explanation: { node, placed, next, nodes } }: { explanation: Sche
     <>
       <Facts
         items={[
-          !!placed && ['Reason', placed.why],
+          !!placed && ['Reason', sentence(placed.why)],
           !!placed && [
             'Decided',
             <>
@@ -74,7 +87,7 @@ function Why({ explanation: { node, placed, next, nodes } }: { explanation: Sche
               {placed.requested_by})
             </>,
           ],
-          ['Next node', next],
+          ['Next node', sentence(next)],
         ]}
       />
       <Table
@@ -130,24 +143,38 @@ function Rules({ seen }: { seen: Seen }) {
   );
   return (
     <Card title="Rules" actions={edit}>
-      <Facts
-        items={[
-          ['After a failure', RESTARTS.find(([key]) => key === rules.restart)?.[1]],
-          ['Restart priority', rules.priority],
-          ['Restart limit', rules.times ? `${rules.times} in ${duration(rules.period_s * 1000)}` : 'None'],
-          ['Starts after', rules.start_after],
-          !!nodes && ['Possible nodes', names(rules.possible) || 'All'],
-          !!nodes && ['Preferred nodes', names(rules.preferred)],
-          !!nodes && ['Failback', sentence(rules.failback)],
-          [
-            'Anti-affinity',
-            [rules.hard && `${rules.hard} (hard)`, rules.soft && `${rules.soft} (soft)`].filter(Boolean).join('; '),
-          ],
-          ['Target downtime', duration(rules.downtime_ms || DOWNTIME_DEFAULT_MS)],
-          ['If pre-copy lags', PRE_COPY.find(([key]) => key === rules.pre_copy)?.[1]],
-          ['Arbiter', sentence(seen.vm.arbiter)],
-        ]}
-      />
+      <Group title="Failover">
+        <Facts
+          items={[
+            ['After a failure', RESTARTS.find(([key]) => key === rules.restart)?.[1]],
+            ['Restart priority', rules.priority, HINTS.priority],
+            ['Restart limit', rules.times ? `${rules.times} in ${duration(rules.period_s * 1000)}` : 'None'],
+            ['Starts after', rules.start_after],
+            ['Arbiter', sentence(seen.vm.arbiter), ARBITERS[seen.vm.arbiter]],
+          ]}
+        />
+      </Group>
+      <Group title="Placement">
+        <Facts
+          items={[
+            !!nodes && ['Possible nodes', names(rules.possible) || 'All'],
+            !!nodes && ['Preferred nodes', names(rules.preferred)],
+            !!nodes && ['Failback', sentence(rules.failback), HINTS.failback],
+            [
+              'Anti-affinity',
+              [rules.hard && `${rules.hard} (hard)`, rules.soft && `${rules.soft} (soft)`].filter(Boolean).join('; '),
+            ],
+          ]}
+        />
+      </Group>
+      <Group title="Live migration">
+        <Facts
+          items={[
+            ['Target downtime', duration(rules.downtime_ms || DOWNTIME_DEFAULT_MS), HINTS.downtime],
+            ['If pre-copy lags', PRE_COPY.find(([key]) => key === rules.pre_copy)?.[1], HINTS.preCopy],
+          ]}
+        />
+      </Group>
     </Card>
   );
 }
@@ -176,45 +203,50 @@ function EditRules({ seen, nodes }: { seen: Seen; nodes: Node[] | undefined }) {
     showNotes(api.PATCH('/vms/{vm}', { ...unchanged(seen), body: { changes: ruleChanges(old, values) } }));
   return (
     <FormDialog wide title={`Rules of ${nameOf(seen.vm)}`} action="Save" onSubmit={save}>
-      <div class="fields">
-        <SelectField label="After a failure" options={RESTARTS} {...bind('restart')} />
-        <NumberField label="Restart priority" hint="Higher ones first." {...bind('priority')} />
-        <NumberField label="Restart limit" placeholder="None" max={100} {...bind('times')} />
-        <NumberField label="Within (seconds)" min={1} {...bind('period_s')} />
-      </div>
-      <TextField label="Starts after" hint="VMs that must be running first." {...bind('start_after')} />
-      <h3 class="divider">Placement</h3>
-      {options && (
+      <Group title="Failover">
         <div class="fields">
-          <CheckList label="Possible nodes" hint="None means all." options={options} {...bind('possible')} />
-          <CheckList
-            label="Preferred nodes"
-            hint="In the order in which you tick them."
-            options={options}
-            {...bind('preferred')}
-          />
-          <TextField
-            label="Failback"
-            hint="never, immediately, or hours in UTC such as 22-6."
-            required
-            {...bind('failback')}
+          <SelectField label="After a failure" options={RESTARTS} {...bind('restart')} />
+          <NumberField label="Restart priority" hint={HINTS.priority} {...bind('priority')} />
+          <NumberField label="Restart limit" hint={HINTS.limit} placeholder="None" max={100} {...bind('times')} />
+          <NumberField
+            label="Within (seconds)"
+            hint="The time in which the limit counts."
+            min={1}
+            {...bind('period_s')}
           />
         </div>
-      )}
-      <div class="fields">
-        <TextField label="Hard anti-affinity groups" hint="Never on a node with another member." {...bind('hard')} />
-        <TextField label="Soft anti-affinity groups" hint="Apart from other members if possible." {...bind('soft')} />
-      </div>
-      <h3 class="divider">Migration</h3>
-      <div class="fields">
-        <NumberField
-          label="Target downtime (ms)"
-          placeholder={`${DOWNTIME_DEFAULT_MS}`}
-          max={60_000}
-          {...bind('downtime_ms')}
-        />
-        <SelectField label="If pre-copy lags" options={PRE_COPY} {...bind('pre_copy')} />
-      </div>
+        <TextField label="Starts after" hint={HINTS.startAfter} {...bind('start_after')} />
+      </Group>
+      <Group title="Placement">
+        {options && (
+          <div class="fields">
+            <CheckList label="Possible nodes" hint="None means all." options={options} {...bind('possible')} />
+            <CheckList
+              label="Preferred nodes"
+              hint="In the order in which you tick them."
+              options={options}
+              {...bind('preferred')}
+            />
+            <TextField label="Failback" hint={HINTS.failback} required {...bind('failback')} />
+          </div>
+        )}
+        <div class="fields">
+          <TextField label="Hard anti-affinity groups" hint="Never on a node with another member." {...bind('hard')} />
+          <TextField label="Soft anti-affinity groups" hint="Apart from other members if possible." {...bind('soft')} />
+        </div>
+      </Group>
+      <Group title="Live migration">
+        <div class="fields">
+          <NumberField
+            label="Target downtime (ms)"
+            hint={HINTS.downtime}
+            placeholder={`${DOWNTIME_DEFAULT_MS}`}
+            max={60_000}
+            {...bind('downtime_ms')}
+          />
+          <SelectField label="If pre-copy lags" hint={HINTS.preCopy} options={PRE_COPY} {...bind('pre_copy')} />
+        </div>
+      </Group>
     </FormDialog>
   );
 }

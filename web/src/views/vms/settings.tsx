@@ -1,5 +1,6 @@
 import { api, ok } from '../../api/client';
 import type { Schema, Vm } from '../../api/types';
+import { sentence } from '../../format';
 import { nameOf } from '../../parts/names';
 import { useQuery } from '../../state/query';
 import { can } from '../../state/session';
@@ -11,6 +12,8 @@ type Setting = Schema<'NamedSetting'>;
 function valueOf(spec: Vm['spec'], setting: Setting): string {
   return spec?.settings[setting.name] ?? setting.default_value;
 }
+
+const helpOf = (setting: Setting) => `${sentence(setting.help)}.`;
 
 /** The settings that have no field of their own. The cluster describes them, so a new one needs no code here. */
 export function NamedSettings({ seen }: { seen: Seen }) {
@@ -25,7 +28,7 @@ export function NamedSettings({ seen }: { seen: Seen }) {
   );
   return (
     <Card title="Other settings" actions={actions}>
-      <Facts items={settings.map((it) => [it.title, valueOf(vm.spec, it)])} />
+      <Facts items={settings.map((it) => [it.title, valueOf(vm.spec, it), helpOf(it)])} />
     </Card>
   );
 }
@@ -43,7 +46,7 @@ function EditSettings({ seen, settings }: { seen: Seen; settings: Setting[] }) {
   return (
     <FormDialog title={`Other settings of ${nameOf(seen.vm)}`} action="Save" onSubmit={save}>
       {settings.map((it) => (
-        <TextField key={it.name} label={it.title} hint={`${it.help.replaceAll('`', '"')}.`} {...bind(it.name)} />
+        <TextField key={it.name} label={it.title} hint={helpOf(it)} {...bind(it.name)} />
       ))}
       {!isOff(seen.vm) && edited.some((it) => !it.live) && (
         <Notice>The change takes effect after the VM's next stop.</Notice>
