@@ -54,7 +54,7 @@ export function consistency(level: string, note = '') {
   );
 }
 
-const FREEZE: Option[] = [
+export const FREEZE: Option[] = [
   ['try', 'If the guest agent answers'],
   ['require', 'Always, or fail'],
   ['never', 'Never'],

@@ -7,11 +7,20 @@ import { navigate, path } from '../../state/router';
 import { can } from '../../state/session';
 import { act, toast, toastWarnings } from '../../state/toasts';
 import { Checkbox, Confirm, openDialog, type IconName, type MenuItem } from '../../ui';
+import { forEach, Names, someOf } from './bulk';
+import { TakeCheckpoint } from './checkpoints';
 import { Migrate } from './migrate';
-import { about, forEach, inState, isOff, isUp, subject } from './requests';
+import { about, inState, isOff, isUp, subject } from './requests';
 
-export const BULK_PERMISSIONS: Permission[] = ['vm.power', 'vm.migrate', 'vm.delete'];
-const NAMES_SHOWN = 8;
+export const BULK_PERMISSIONS: Permission[] = [
+  'vm.power',
+  'vm.migrate',
+  'vm.delete',
+  'vm.edit',
+  'vm.checkpoint',
+  'backup.run',
+  'access.manage',
+];
 
 interface PowerAction {
   label: string;
@@ -86,13 +95,22 @@ const POWER: PowerAction[] = [
 
 /** What the user may do with these VMs. Each action takes those of them that it applies to. */
 export function vmActions(all: Vm[]): (MenuItem | false)[] {
-  const those = (permission: Permission, applies: (vm: Vm) => boolean) =>
+  const those = (permission: Permission, applies: (vm: Vm) => boolean = () => true) =>
     all.filter((vm) => can(permission, vm.pool) && applies(vm));
   const movable = those('vm.migrate', isUp);
   const deletable = those('vm.delete', (vm) => isOff(vm) || vm.state === 'saved');
+  const steady = those('vm.checkpoint', (vm) => isUp(vm) || isOff(vm));
   return [
     movable.length > 0 && { label: 'Migrate…', icon: 'migrate', onSelect: () => openDialog(<Migrate vms={movable} />) },
     ...POWER.map((action) => powerItem(action, those('vm.power', action.applies))),
+    steady.length > 0 && {
+      label: 'Checkpoint…',
+      icon: 'clock',
+      onSelect: () => openDialog(<TakeCheckpoint vms={steady} />),
+    },
+    can('backup.view') && loadedItem('Back up…', 'backup', 'BackUpVms', those('backup.run')),
+    loadedItem('Tag…', 'tag', 'TagVms', those('vm.edit')),
+    loadedItem('Set pool…', 'users', 'SetPool', those('access.manage')),
     deletable.length > 0 && {
       label: 'Delete…',
       icon: 'trash',
@@ -102,12 +120,26 @@ export function vmActions(all: Vm[]): (MenuItem | false)[] {
   ];
 }
 
+function loadedItem(
+  label: string,
+  icon: IconName,
+  dialog: 'BackUpVms' | 'TagVms' | 'SetPool',
+  vms: Vm[],
+): MenuItem | false {
+  const open = async () => {
+    const Chosen = (await import('./bulk-dialogs'))[dialog];
+    openDialog(<Chosen vms={vms} />);
+  };
+  return vms.length > 0 && { label, icon, onSelect: () => act(open) };
+}
+
 function powerItem(
   { label, icon, verb, body = {}, consequence, danger = false }: PowerAction,
   vms: Vm[],
 ): MenuItem | false {
   if (vms.length === 0) return false;
-  const run = () => forEach(vms, (vm) => api.POST(`/vms/{vm}/${verb}`, { ...about(vm), body }));
+  const run = () =>
+    forEach({ action: label, vms, run: (vm) => ok(api.POST(`/vms/{vm}/${verb}`, { ...about(vm), body })) });
   if (!consequence) return { label, icon, onSelect: () => act(run) };
   const dialog = () => (
     <Confirm title={`${label}: ${subject(vms)}`} action={label} danger={danger} onSubmit={run}>
@@ -118,33 +150,26 @@ function powerItem(
   return { label: `${label}…`, icon, danger, onSelect: () => openDialog(dialog()) };
 }
 
-function Names({ vms }: { vms: Vm[] }) {
-  if (vms.length < 2) return null;
-  const rest = vms.length - NAMES_SHOWN;
-  return (
-    <p class="muted">{vms.slice(0, NAMES_SHOWN).map(nameOf).join(', ') + (rest > 0 ? ` and ${rest} more` : '')}</p>
-  );
-}
-
 function Delete({ vms }: { vms: Vm[] }) {
   const [withDisks, setWithDisks] = useState(false);
   const disks = Object.fromEntries(vms.flatMap((vm) => Object.entries(vm.managed_disks)));
   const names = Object.values(disks);
   const mayPurge = names.length > 0 && vms.every((vm) => can('volume.manage', vm.pool));
-  const remove = async () => {
-    const kept = new Set<string>();
-    await forEach(vms, async (vm) => {
-      if (withDisks) {
-        // Only the disks that the dialog has named.
-        const reply = await ok(api.POST('/vms/{vm}/purge', { ...about(vm), body: { only_disks: Object.keys(disks) } }));
-        for (const name of reply.kept_disks) kept.add(name);
-        for (const name of reply.deleted_disks) kept.delete(name);
-      } else await api.DELETE('/vms/{vm}', about(vm));
-      if (`${location.pathname}/`.startsWith(path`/vms/${nameOf(vm)}/`)) navigate('/vms');
-    });
-    toast(`Deleted ${subject(vms)}`);
-    if (kept.size > 0) toastWarnings([`these disks were kept: ${[...kept].join(', ')}`]);
+  const kept = new Set<string>();
+  const run = async (vm: Vm) => {
+    if (withDisks) {
+      // Only the disks that the dialog has counted. An empty list would select all.
+      const body = { only_disks: [...Object.keys(vm.managed_disks), ''] };
+      const reply = await ok(api.POST('/vms/{vm}/purge', { ...about(vm), body }));
+      for (const name of reply.kept_disks) kept.add(name);
+      for (const name of reply.deleted_disks) kept.delete(name);
+    } else await api.DELETE('/vms/{vm}', about(vm));
+    if (`${location.pathname}/`.startsWith(path`/vms/${nameOf(vm)}/`)) navigate('/vms');
+    if (vms.length === 1) toast(`Deleted ${nameOf(vm)}`);
   };
+  const afterwards = () => toastWarnings(kept.size > 0 ? [`these disks were kept: ${someOf([...kept])}`] : []);
+  // A disk that several of the VMs share goes with the last of them.
+  const remove = () => forEach({ action: 'Delete', vms, run, inTurn: withDisks, afterwards });
   return (
     <Confirm
       title={`Delete ${subject(vms)}`}
@@ -167,7 +192,7 @@ function Delete({ vms }: { vms: Vm[] }) {
       {mayPurge && (
         <Checkbox
           label={`Also delete ${plural(names.length, 'managed disk')} with all data`}
-          hint={`${names.join(', ')}. A disk that another VM uses is kept.`}
+          hint={`${someOf(names)}. A disk that another VM uses is kept.`}
           value={withDisks}
           onChange={setWithDisks}
         />

@@ -1,7 +1,8 @@
 import { api, ok } from '../../api/client';
 import { toApiError } from '../../api/error';
+import { runTask } from '../../api/task';
 import type { Schema, Vm } from '../../api/types';
-import { bytes, dateTime, sentence } from '../../format';
+import { bytes, dateTime, quoted, sentence } from '../../format';
 import { nameOf } from '../../parts/names';
 import { path } from '../../state/router';
 import { can } from '../../state/session';
@@ -22,14 +23,15 @@ import {
   Time,
   useForm,
 } from '../../ui';
-import { about, deleteCheckpoint, finished, isOff, isUp } from './requests';
+import { forEach, Names } from './bulk';
+import { about, deleteCheckpoint, finished, isOff, isUp, subject } from './requests';
 
 type Checkpoint = Schema<'Checkpoint'>;
 
 export function Checkpoints({ vm }: { vm: Vm }) {
   const allowed = can('vm.checkpoint', vm.pool);
   const take = allowed && (isUp(vm) || isOff(vm)) && (
-    <Button small icon="plus" onClick={() => openDialog(<Take vm={vm} />)}>
+    <Button small icon="plus" onClick={() => openDialog(<TakeCheckpoint vms={[vm]} />)}>
       Take checkpoint
     </Button>
   );
@@ -89,19 +91,28 @@ export function Checkpoints({ vm }: { vm: Vm }) {
   );
 }
 
-function Take({ vm }: { vm: Vm }) {
+export function TakeCheckpoint({ vms }: { vms: Vm[] }) {
   const { values, bind } = useForm({ copy: '', name: dateTime(Date.now()).replace(' ', '-').replaceAll(':', '') });
   const body = { name: values.name, thin: values.copy ? values.copy === 'thin' : null };
-  const title = `Checkpoint ${nameOf(vm)}`;
-  const take = () =>
-    isOff(vm)
-      ? startWork(title, { route: path`/vms/${vm.id}/disk-checkpoints`, body })
-      : api.POST('/vms/{vm}/checkpoints', { ...about(vm), body });
-  const hint = isOff(vm)
-    ? 'The VM is off, so only its disks are kept.'
-    : 'Its memory and disks are kept. The guest pauses briefly.';
+  const title = `Checkpoint ${subject(vms)}`;
+  const run = async (vm: Vm, signal: AbortSignal) => {
+    const request = { route: path`/vms/${vm.id}/disk-checkpoints`, body };
+    if (isUp(vm)) {
+      const reply = ok(api.POST('/vms/{vm}/checkpoints', { ...about(vm), body }));
+      // Each one writes all of a guest's memory, so only a few run at a time.
+      await (vms.length === 1 ? reply : finished(reply, signal));
+    } else if (vms.length === 1) await startWork(title, request);
+    else await runTask(request, signal, () => undefined);
+  };
+  const hint = [
+    vms.some(isUp) && 'A running VM keeps its memory and disks, and pauses briefly.',
+    vms.some(isOff) && 'A VM that is off keeps only its disks.',
+  ]
+    .filter(Boolean)
+    .join(' ');
   return (
-    <FormDialog title={title} action="Take checkpoint" onSubmit={take}>
+    <FormDialog title={title} action="Take checkpoint" onSubmit={() => forEach({ action: 'Checkpoint', vms, run })}>
+      <Names vms={vms} />
       <TextField label="Name" hint={hint} required {...bind('name')} />
       <SelectField
         label="Copy"
@@ -147,7 +158,7 @@ function Revert({ vm, checkpoint: { name, at_ms, disks_only, restore_changes } }
         {!isOff(vm) && 'It is powered off first. '}
         {disks_only ? 'It is left stopped.' : 'It then runs on from that moment.'}
       </Notice>
-      {restore_changes.length > 0 && <p>Its hardware changes too: {restore_changes.join('; ')}.</p>}
+      {restore_changes.length > 0 && <p>Its hardware changes too: {quoted(restore_changes.join('; '))}.</p>}
     </Confirm>
   );
 }

@@ -75,7 +75,7 @@ export function CreateVmButton({ label = 'Create VM' }: { label?: string }) {
   );
 }
 
-function Create() {
+export function Create() {
   const query = useResources();
   if (query.data) return <CreateForm all={query.data} />;
   return (

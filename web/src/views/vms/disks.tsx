@@ -12,7 +12,6 @@ import {
   Card,
   Checkbox,
   Confirm,
-  Empty,
   FormDialog,
   Loaded,
   Menu,
@@ -44,9 +43,12 @@ async function managedDisks(vm: Vm): Promise<Volume[]> {
   return (await Promise.all(Object.values(vm.managed_disks).map(find))).flatMap((it) => it.volumes);
 }
 
-export function Disks({ seen }: { seen: Seen }) {
+export function useManagedDisks(vm: Vm): Volume[] | undefined {
+  return useQuery(() => managedDisks(vm), [vm.managed_disks]).data;
+}
+
+export function Disks({ seen, managed }: { seen: Seen; managed: Volume[] | undefined }) {
   const { vm } = seen;
-  const managed = useQuery(() => managedDisks(vm), [vm.managed_disks]).data;
   const volume = (disk: Disk) => managed?.find((it) => it.path === disk.path);
   const editable = can('vm.edit', vm.pool);
   const add = editable && (
@@ -64,7 +66,7 @@ export function Disks({ seen }: { seen: Seen }) {
         label="Disks"
         rows={vm.spec?.disks.filter((disk) => !['cdrom', 'nvram'].includes(disk.bus)) ?? []}
         rowKey={(disk) => disk.path}
-        empty={<Empty icon="storage" title="No disks" />}
+        empty={<p class="muted">No disks</p>}
         columns={[
           { title: 'Disk', kind: 'text', cell: (disk) => <span class="strong">{diskName(vm, disk)}</span> },
           { title: 'Size', kind: 'number', cell: (disk) => volume(disk) && bytes(volume(disk)?.bytes ?? 0) },

@@ -9,9 +9,9 @@ import {
   Button,
   Card,
   Confirm,
-  Empty,
   Facts,
   FormDialog,
+  Group,
   Loaded,
   Menu,
   Notice,
@@ -21,16 +21,18 @@ import {
   Table,
   useForm,
 } from '../../ui';
-import { Disks } from './disks';
+import { Disks, useManagedDisks } from './disks';
 import { Machine } from './machine';
 import { about, changed, changeHardware, isOff, type Seen } from './requests';
 import { nicOn, pick, useResources, within } from './resources';
 import { NamedSettings } from './settings';
 
+const MODEL_HINT = 'The VM can migrate only to nodes that have all features of its model.';
 const CPU_MODELS = ['common', 'host', 'x86-64-v2', 'x86-64-v3', 'x86-64-v4'];
 
 export function Hardware({ seen }: { seen: Seen }) {
   const { spec, pool, next_changes } = seen.vm;
+  const managed = useManagedDisks(seen.vm);
   if (!spec) return null;
   const edit = can('vm.edit', pool) && (
     <Button small icon="edit" onClick={() => openDialog(<EditSize seen={seen} />)}>
@@ -46,13 +48,17 @@ export function Hardware({ seen }: { seen: Seen }) {
         <Facts
           items={[
             ['vCPUs', spec.vcpus],
-            ['CPU model', spec.cpu || 'common'],
+            ['CPU model', spec.cpu || 'common', MODEL_HINT],
             ['Memory', mib(spec.memory_mib)],
             (spec.max_vcpus > 0 || spec.max_memory_mib > 0) && [
               'Can grow to',
               `${spec.max_vcpus || spec.vcpus} vCPUs, ${mib(spec.max_memory_mib || spec.memory_mib)}`,
             ],
-            spec.memory_target_mib > 0 && ['Balloon target', mib(spec.memory_target_mib)],
+            spec.memory_target_mib > 0 && [
+              'Balloon target',
+              mib(spec.memory_target_mib),
+              'How much of its memory the guest is asked to use.',
+            ],
             [
               'Boots from',
               spec.kernel ? <span class="mono">{`${spec.kernel} ${spec.cmdline}`}</span> : 'Its disks, by firmware',
@@ -62,7 +68,7 @@ export function Hardware({ seen }: { seen: Seen }) {
       </Card>
       <Machine seen={seen} />
       <NamedSettings seen={seen} />
-      <Disks seen={seen} />
+      <Disks seen={seen} managed={managed} />
       <Nics seen={seen} />
     </>
   );
@@ -88,22 +94,27 @@ function EditSize({ seen }: { seen: Seen }) {
         <NumberField label="vCPUs" required min={1} max={64} {...bind('vcpus')} />
         <NumberField label="Memory (MiB)" required min={2} step={2} {...bind('memory_mib')} />
       </div>
-      <div class="fields">
-        <NumberField label="Maximum vCPUs" placeholder="No growth" min={1} max={64} {...bind('max_vcpus')} />
-        <NumberField
-          label="Maximum memory (MiB)"
-          placeholder="No growth"
-          min={2}
-          step={2}
-          {...bind('max_memory_mib')}
-        />
-      </div>
-      <SelectField
-        label="CPU model"
-        hint="The VM can migrate only to nodes that have all features of its model."
-        options={CPU_MODELS}
-        {...bind('cpu')}
-      />
+      <SelectField label="CPU model" hint={MODEL_HINT} options={CPU_MODELS} {...bind('cpu')} />
+      <Group title="Growth while it runs">
+        <div class="fields">
+          <NumberField
+            label="Maximum vCPUs"
+            hint="vCPUs can be added up to this number."
+            placeholder="No growth"
+            min={1}
+            max={64}
+            {...bind('max_vcpus')}
+          />
+          <NumberField
+            label="Maximum memory (MiB)"
+            hint="Memory can be added up to this size."
+            placeholder="No growth"
+            min={2}
+            step={2}
+            {...bind('max_memory_mib')}
+          />
+        </div>
+      </Group>
       {!isOff(seen.vm) && (
         <Notice>
           A running VM grows at once, up to the maximum that it booted with. Any other change takes effect after the
@@ -120,7 +131,7 @@ function nicsOf({ id, spec }: Vm): Schema<'Nic'>[] {
   return spec?.nics.map((nic, index) => ({ ...nic, mac: nic.mac || byDefault(index) })) ?? [];
 }
 
-function Nics({ seen }: { seen: Seen }) {
+export function Nics({ seen }: { seen: Seen }) {
   const { vm } = seen;
   const editable = can('vm.edit', vm.pool);
   const named = (nic: Schema<'Nic'>) => vm.networks.find((it) => it.mac === nic.mac);
@@ -135,7 +146,7 @@ function Nics({ seen }: { seen: Seen }) {
         label="NICs"
         rows={nicsOf(vm)}
         rowKey={(nic) => nic.mac}
-        empty={<Empty icon="network" title="No NICs" />}
+        empty={<p class="muted">No NICs</p>}
         columns={[
           {
             title: 'Network',

@@ -1,20 +1,25 @@
 import { useState } from 'preact/hooks';
 import { api, ok } from '../../api/client';
 import type { Schema, Vm } from '../../api/types';
-import { plural, quoted, sentence } from '../../format';
+import { count, plural, quoted, sentence } from '../../format';
 import { nameOf } from '../../parts/names';
 import { allPages } from '../../parts/paging';
 import { NodeLink, VM_STATES, VmState } from '../../parts/states';
 import { useQuery, useSettled } from '../../state/query';
 import { path, setSearch, useSearch } from '../../state/router';
 import { can, canAnywhere } from '../../state/session';
+import { act } from '../../state/toasts';
 import { Button, Card, Empty, Loaded, Menu, Pager, SearchField, Select, Table, Time, type Column } from '../../ui';
 import { BULK_PERMISSIONS, vmActions } from './actions';
 import { CreateVmButton } from './create';
+import { searchFor } from './find';
 import { useLoadColumns } from './load';
+import { tagLinks } from './tags';
 
 const PAGE_SIZE = 50;
 const TAGS_SHOWN = 2;
+/** The actions that a selection offers in a menu instead of as buttons. */
+const RARE = ['Pause…', 'Save…', 'Reboot…', 'Reset…', 'Power off…', 'Discard state…'];
 const FILTERS = ['search', 'state', 'node', 'pool', 'tag'] as const;
 
 type Filter = Record<(typeof FILTERS)[number], string>;
@@ -25,17 +30,20 @@ export function VmBrowser({ node }: { node?: string }) {
   const typed = Object.fromEntries(FILTERS.map((name) => [name, search.get(name) ?? ''])) as Filter;
   const filter = { ...typed, search: useSettled(typed.search.trim()), node: node ?? typed.node };
   const [isSorted, setSorted] = useState(false);
-  const { query, first, total, onPrevious, onNext } = usePages(filter, isSorted);
-  const [selected, setSelected] = useState<string[]>([]);
+  const [selected, setSelected] = useState({ ids: new Set<string>(), spansPages: false });
+  const { query, first, total, getAll, onPrevious, onNext } = usePages(filter, isSorted || selected.spansPages);
+  const select = (ids: Set<string>) => setSelected({ ids, spansPages: selected.spansPages && ids.size > 0 });
+  const selectAll = async () =>
+    setSelected({ ids: new Set((await getAll()).vms.map((vm) => vm.id)), spansPages: true });
   // Actions apply only to what the list has.
-  const chosen = query.data?.vms.filter((vm) => selected.includes(vm.id)) ?? [];
+  const chosen = query.data?.vms.filter((vm) => selected.ids.has(vm.id)) ?? [];
   const load = useLoadColumns(query.data?.vms);
   const isFiltered = Object.values(typed).some(Boolean);
 
   return (
     <>
       {chosen.length > 0 ? (
-        <Bulk vms={chosen} onClear={() => setSelected([])} />
+        <Selection vms={chosen} total={total} onClear={() => select(new Set())} onAll={() => act(selectAll)} />
       ) : (
         <Filters filter={typed} withNodes={!node} total={total} />
       )}
@@ -51,7 +59,7 @@ export function VmBrowser({ node }: { node?: string }) {
                 rowKey={(vm) => vm.id}
                 empty={isFiltered ? <NoMatch /> : <NoVms node={node} />}
                 columns={[
-                  BULK_PERMISSIONS.some(canAnywhere) && selection(selected, setSelected),
+                  BULK_PERMISSIONS.some(canAnywhere) && checkboxes(selected.ids, select),
                   ...columns(vms, !node && vms.some((vm) => vm.node), load),
                 ]}
               />
@@ -64,27 +72,41 @@ export function VmBrowser({ node }: { node?: string }) {
   );
 }
 
-/** The controller sorts only by name, so any other order needs all VMs as one page. */
-function usePages({ tag, ...filter }: Filter, isSorted: boolean) {
-  const key = JSON.stringify([tag, filter, isSorted]);
+/** The controller sorts only by name, so any other order needs all VMs as one page. So does a selection of all. */
+function usePages({ tag, ...filter }: Filter, needsAll: boolean) {
+  const key = JSON.stringify([tag, filter, needsAll]);
   const [turned, setTurned] = useState({ key, tokens: [] as string[], total: 0 });
   const tokens = turned.key === key ? turned.tokens : [];
   // The controller refuses a state that it does not know.
   const state = filter.state as Vm['state'];
-  const request = { ...filter, state, tags: tag ? [tag] : [], page_size: PAGE_SIZE, page_token: tokens.at(-1) };
+  const request = {
+    ...filter,
+    ...searchFor(filter.search),
+    state,
+    tags: tag ? [tag] : [],
+    page_size: PAGE_SIZE,
+    page_token: tokens.at(-1),
+  };
   const get = (page = {}): Promise<Schema<'FindVmsReply'>> =>
     ok(api.GET('/vms', { params: { query: { ...request, ...page } } }));
   const getAll = async () => {
     const vms = (await allPages((page_token) => get({ page_token, page_size: 1000 }))).flatMap((it) => it.vms);
     return { vms, total: vms.length, next_page_token: '' };
   };
-  const query = useQuery(isSorted ? getAll : get, [request, isSorted], { keep: true });
+  const query = useQuery(needsAll ? getAll : get, [request, needsAll], { keep: true });
   // Only the first page has the total.
   const total = tokens.length > 0 ? turned.total : query.loading ? undefined : query.data?.total;
   const turn = (to: string[]) => () => !query.loading && setTurned({ key, tokens: to, total: total ?? 0 });
   const next = query.data?.next_page_token;
   const onPrevious = tokens.length > 0 && turn(tokens.slice(0, -1));
-  return { query, first: tokens.length * PAGE_SIZE, total, onPrevious, onNext: !!next && turn([...tokens, next]) };
+  return {
+    query,
+    first: tokens.length * PAGE_SIZE,
+    total,
+    getAll,
+    onPrevious,
+    onNext: !!next && turn([...tokens, next]),
+  };
 }
 
 function Filters({ filter, withNodes, total }: { filter: Filter; withNodes: boolean; total: number | undefined }) {
@@ -97,7 +119,7 @@ function Filters({ filter, withNodes, total }: { filter: Filter; withNodes: bool
   });
   return (
     <div class="toolbar">
-      <SearchField label="Search by name, tag or address" {...bind('search')} />
+      <SearchField label="Search names, addresses, tag:KEY=VALUE" {...bind('search')} />
       <Select
         label="State"
         options={[['', 'Any state'], ...VM_STATES.map((it) => [it, sentence(it)] as const)]}
@@ -117,33 +139,45 @@ function Filters({ filter, withNodes, total }: { filter: Filter; withNodes: bool
   );
 }
 
-function Bulk({ vms, onClear }: { vms: Vm[]; onClear: () => void }) {
-  const actions = vmActions(vms).filter((item) => item !== false);
+interface SelectionProps {
+  vms: Vm[];
+  /** How many VMs match the filters; undefined while the list loads. */
+  total: number | undefined;
+  onClear: () => void;
+  onAll: () => void;
+}
+
+function Selection({ vms, total, onClear, onAll }: SelectionProps) {
+  // While the list loads, it has only a part of the selection.
+  const actions = total === undefined ? [] : vmActions(vms).filter((item) => item !== false);
   return (
     <div class="toolbar" role="group" aria-label="Selected VMs">
       <Button kind="quiet" icon="close" label="Clear the selection" onClick={onClear} />
-      <strong>{vms.length} selected</strong>
-      {actions.map(({ label, icon, onSelect }) => (
-        <Button key={label} icon={icon} onClick={onSelect}>
-          {label}
+      <strong>{count(vms.length)} selected</strong>
+      {total !== undefined && total > vms.length && (
+        <Button kind="quiet" small onClick={onAll}>
+          Select all {count(total)}
         </Button>
-      ))}
+      )}
+      {actions
+        .filter(({ label }) => !RARE.includes(label))
+        .map(({ label, icon, onSelect }) => (
+          <Button key={label} small icon={icon} onClick={onSelect}>
+            {label}
+          </Button>
+        ))}
+      <Menu small label="More actions" items={actions.filter(({ label }) => RARE.includes(label))}>
+        More
+      </Menu>
     </div>
   );
 }
 
-function selection(selected: string[], select: (ids: string[]) => void): Column<Vm> {
+function checkboxes(selected: Set<string>, select: (ids: Set<string>) => void): Column<Vm> {
   const box = (label: string, ids: string[]) => {
-    const checked = ids.every((id) => selected.includes(id));
-    const others = selected.filter((id) => !ids.includes(id));
-    return (
-      <input
-        type="checkbox"
-        aria-label={label}
-        checked={checked}
-        onChange={() => select(checked ? others : [...others, ...ids])}
-      />
-    );
+    const checked = ids.every((id) => selected.has(id));
+    const toggled = () => (checked ? [...selected].filter((id) => !ids.includes(id)) : [...selected, ...ids]);
+    return <input type="checkbox" aria-label={label} checked={checked} onChange={() => select(new Set(toggled()))} />;
   };
   return {
     title: 'Select',
@@ -187,16 +221,6 @@ function columns(vms: Vm[], withNode: boolean, load: Column<Vm>[]): (Column<Vm> 
       cell: (vm) => <Menu small label={`Actions for ${nameOf(vm)}`} items={vmActions([vm])} />,
     },
   ];
-}
-
-export function tagLinks(vm: Vm, most = Infinity) {
-  const tags = Object.entries(vm.tags).map(([key, value]) => (value ? `${key}=${value}` : key));
-  const links = tags.slice(0, most).map((tag) => (
-    <a key={tag} class="tag" href={path`/vms?tag=${tag}`}>
-      {tag}
-    </a>
-  ));
-  return tags.length > most ? [...links, <span class="tag">+{tags.length - most}</span>] : links;
 }
 
 function NoMatch() {

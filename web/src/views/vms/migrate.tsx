@@ -1,14 +1,18 @@
 import { useState } from 'preact/hooks';
 import { api, ok } from '../../api/client';
 import type { Schema, Vm } from '../../api/types';
-import { bytes, duration, plural, sentence } from '../../format';
+import { bytes, duration, plural, quoted, sentence } from '../../format';
 import { Route } from '../../parts/states';
 import { useQuery } from '../../state/query';
 import { can } from '../../state/session';
 import { Facts, FormDialog, Loaded, Loading, Notice, SelectField, Stat, Table } from '../../ui';
-import { about, forEach, subject } from './requests';
+import { forEach } from './bulk';
+import { about, subject } from './requests';
 
 type Plan = Schema<'MigrationPlan'>;
+
+/** A plan measures its guest, so a larger selection gets plans only for its first VMs. */
+const PLANS_MAX = 20;
 
 export function Migrate({ vms }: { vms: Vm[] }) {
   const [node, setNode] = useState('');
@@ -18,19 +22,20 @@ export function Migrate({ vms }: { vms: Vm[] }) {
   const moving = vms.filter((vm) => vm.node !== node);
   const plan = (vm: Vm) =>
     ok(api.GET('/vms/{vm}/migration-plan', { params: { ...about(vm).params, query: { node, via } } }));
-  const plans = useQuery(() => Promise.all(moving.map(plan)), [node, via], { live: false });
-  const possible = moving.filter((_, index) => plans.data?.[index]?.destination);
+  const plans = useQuery(() => Promise.all(moving.slice(0, PLANS_MAX).map(plan)), [node, via], { live: false });
+  const possible = plans.data
+    ? moving.filter((_, index) => index >= PLANS_MAX || plans.data?.[index]?.destination)
+    : [];
   // One VM goes where its plan says. Each plan assumes that only its VM moves, so several are placed again.
   const to = vms.length === 1 ? plans.data?.[0]?.destination : node;
-  const migrate = () =>
-    forEach(possible, (vm) => api.POST('/vms/{vm}/migrate', { ...about(vm), body: { node: to, via } }));
+  const run = (vm: Vm) => ok(api.POST('/vms/{vm}/migrate', { ...about(vm), body: { node: to, via } }));
   return (
     <FormDialog
       wide
       title={`Migrate ${subject(vms)}`}
       action="Migrate"
       disabled={possible.length === 0}
-      onSubmit={migrate}
+      onSubmit={() => forEach({ action: 'Migrate', vms: possible, run })}
     >
       <SelectField
         label="Destination"
@@ -54,6 +59,9 @@ export function Migrate({ vms }: { vms: Vm[] }) {
         <Loaded query={plans}>
           {(all) => (all.length === 1 && all[0] ? <OnePlan plan={all[0]} /> : <Plans plans={all} />)}
         </Loaded>
+      )}
+      {moving.length > PLANS_MAX && (
+        <p class="muted">{plural(moving.length - PLANS_MAX, 'more VM')} will migrate without a prediction.</p>
       )}
     </FormDialog>
   );
@@ -80,7 +88,7 @@ function OnePlan({ plan: { source, destination, why, refusals, effort } }: { pla
           )}
           <Facts
             items={[
-              ['Why there', why],
+              ['Why there', quoted(why)],
               effort.rounds > 0 && ['Pre-copy', `${bytes(effort.bytes)} in ${plural(effort.rounds, 'round')}`],
               [
                 'Bandwidth',
@@ -111,7 +119,7 @@ function Plans({ plans }: { plans: Plan[] }) {
             kind: 'number',
             cell: (it) => it.destination && it.effort && duration(it.effort.outage_us / 1000),
           },
-          { title: 'Obstacles', kind: 'text', cell: (it) => it.refusals.join('; ') },
+          { title: 'Obstacles', kind: 'text', cell: (it) => quoted(it.refusals.join('; ')) },
         ]}
       />
     </>

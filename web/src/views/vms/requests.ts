@@ -1,5 +1,5 @@
 import { api, ok } from '../../api/client';
-import { ApiError, toApiError } from '../../api/error';
+import { ApiError } from '../../api/error';
 import type { Schema, Vm } from '../../api/types';
 import { plural } from '../../format';
 import { nameOf } from '../../parts/names';
@@ -27,26 +27,6 @@ export function subject(vms: Vm[]): string {
   return vms.length === 1 && vms[0] ? nameOf(vms[0]) : plural(vms.length, 'VM');
 }
 
-/** Calls `run` for each VM in turn, and then reports all failures as one error. */
-export async function forEach(vms: Vm[], run: (vm: Vm) => Promise<unknown>): Promise<void> {
-  const failures: string[] = [];
-  for (const vm of vms) {
-    try {
-      await run(vm);
-    } catch (thrown) {
-      const error = toApiError(thrown);
-      if (vms.length === 1 || error.outage) throw error;
-      failures.push(`${nameOf(vm)}: ${error.message}.`);
-    }
-  }
-  if (failures.length === 0) return;
-  throw new ApiError(
-    'partly',
-    `This failed for ${failures.length} of ${subject(vms)}.`,
-    failures.slice(0, 3).join(' '),
-  );
-}
-
 export function unchanged({ vm, headers }: Seen) {
   return { ...about(vm), headers };
 }
@@ -64,10 +44,10 @@ export async function showNotes(call: Promise<{ data?: { notes: string[] } }>): 
 }
 
 /** Waits for the task that a reply names, if it names one. */
-export async function finished(reply: Promise<{ task: number }>): Promise<void> {
+export async function finished(reply: Promise<{ task: number }>, signal?: AbortSignal): Promise<void> {
   const { task: id } = await reply;
   if (!id) return;
-  const { error } = await ok(api.GET('/tasks/{id}/wait', { params: { path: { id } } }));
+  const { error } = await ok(api.GET('/tasks/{id}/wait', { params: { path: { id } }, signal }));
   if (error) throw new ApiError('failed_precondition', error);
 }
 

@@ -1,7 +1,8 @@
 import { api, ok } from '../../api/client';
 import type { Schema, Vm } from '../../api/types';
-import { lines, mib, plural, quoted, sentence } from '../../format';
-import { nameOf } from '../../parts/names';
+import { bytes, duration, mib, plural, quoted, sentence } from '../../format';
+import { cpuOf, LOAD_REFRESH_MS } from '../../parts/load';
+import { nameOf, PROOFS } from '../../parts/names';
 import { NodeLink } from '../../parts/states';
 import { useQuery } from '../../state/query';
 import { navigate, path } from '../../state/router';
@@ -12,21 +13,25 @@ import {
   Card,
   Facts,
   FormDialog,
+  Group,
   NumberField,
   openDialog,
   SelectField,
+  Stat,
   TextArea,
   TextField,
   Time,
   useForm,
   type Tone,
 } from '../../ui';
-import { tagLinks } from './list';
+import { Disks, useManagedDisks } from './disks';
+import { Nics } from './hardware';
 import { Application } from './monitor';
 import { useExplanation } from './placement';
-import { about, changed, showNotes, unchanged, type Seen } from './requests';
+import { about, changed, isUp, showNotes, unchanged, type Seen } from './requests';
 import { VM_NAME } from './resources';
 import { Standby } from './standby';
+import { parseTags, tagLinks, tagsOf } from './tags';
 
 const CPU_WEIGHT_DEFAULT = 100;
 /** The health of a repository or a replica can change without a change of the cluster. */
@@ -39,25 +44,68 @@ export function Summary({ seen }: { seen: Seen }) {
       Edit
     </Button>
   );
+  const managed = useManagedDisks(vm);
   return (
-    <div class="columns">
-      <Card title="Details" actions={edit}>
-        <Facts
-          items={[
-            ['Size', `${plural(vm.spec?.vcpus ?? 0, 'vCPU')}, ${mib(vm.spec?.memory_mib ?? 0)}`],
-            ['CPU weight', vm.cpu_weight || CPU_WEIGHT_DEFAULT],
-            ['CPU limit', vm.cpu_limit_percent > 0 ? `${vm.cpu_limit_percent}% of one host CPU` : 'No limit'],
-            ['Addresses', vm.addresses.length > 0 && <span class="mono">{vm.addresses.join(', ')}</span>],
-            ['Guest', <Guest vm={vm} />],
-            ['Application', <Application seen={seen} />],
-            !!vm.pool && ['Pool', <a href={path`/vms?pool=${vm.pool}`}>{vm.pool}</a>],
-            ['Tags', tagLinks(vm)],
-            ['ID', <span class="mono">{vm.id}</span>],
-          ]}
-        />
-      </Card>
-      <Protection seen={seen} />
+    <>
+      <Figures vm={vm} managed={managed} />
+      <Disks seen={seen} managed={managed} />
+      <Nics seen={seen} />
+      <div class="columns">
+        <Card title="About" actions={edit}>
+          <Facts
+            items={[
+              ['Guest', <Guest vm={vm} />],
+              ['Addresses', vm.addresses.length > 0 && <span class="mono">{vm.addresses.join(', ')}</span>],
+              ['Application', <Application seen={seen} />],
+              !!vm.pool && ['Pool', <a href={path`/vms?pool=${vm.pool}`}>{vm.pool}</a>],
+              ['Tags', tagLinks(vm)],
+            ]}
+          />
+          <Details vm={vm} />
+        </Card>
+        <Protection seen={seen} />
+      </div>
+    </>
+  );
+}
+
+function Figures({ vm, managed = [] }: { vm: Vm; managed: Schema<'Volume'>[] | undefined }) {
+  const size = managed.reduce((sum, it) => sum + it.bytes, 0);
+  const get = () => ok(api.GET('/load/vms', { params: { query: { vms: [vm.id] } } }));
+  const load = useQuery(isUp(vm) && get, [vm.id], { live: false, everyMs: LOAD_REFRESH_MS }).data?.items[0];
+  return (
+    <div class="stats">
+      <Stat label="vCPUs" value={vm.spec?.vcpus}>
+        {load?.usage && <div>{cpuOf(load)} in use</div>}
+        {vm.cpu_limit_percent > 0 && `At most ${vm.cpu_limit_percent}% of one host CPU`}
+      </Stat>
+      <Stat label="Memory" value={mib(vm.spec?.memory_mib ?? 0)}>
+        {load?.usage && `${bytes(load.usage.memory_bytes)} in use`}
+      </Stat>
+      <Stat label="Disk space" value={managed.length > 0 ? bytes(size) : '–'}>
+        {plural(managed.length, 'managed disk')}
+      </Stat>
+      <Stat label="Uptime" value={load?.uptime_s ? duration(load.uptime_s * 1000) : '–'} />
+      {can('cluster.view') && <Stat label="Node" value={vm.node ? <NodeLink name={vm.node} /> : '–'} />}
     </div>
+  );
+}
+
+/** What matters only to someone who examines a failover. */
+function Details({ vm }: { vm: Vm }) {
+  const proof = vm.fence_proof;
+  return (
+    <details>
+      <summary>Details</summary>
+      <Facts
+        items={[
+          ['ID', <span class="mono">{vm.id}</span>],
+          ['CPU weight', vm.cpu_weight || CPU_WEIGHT_DEFAULT, "Its share of a busy node's CPU time."],
+          ['Epoch', vm.epoch, 'It rises with every attempt to run the VM. Only the newest may write.'],
+          ['Last fence proof', sentence(proof), PROOFS[proof]],
+        ]}
+      />
+    </details>
   );
 }
 
@@ -98,8 +146,7 @@ export function Protection({ seen }: { seen: Seen }) {
     <Card title="Placement and protection">
       <Facts
         items={[
-          !!vm.node && ['Node', <NodeLink name={vm.node} />],
-          !!explanation?.placed && ['Why it is here', explanation.placed.why],
+          !!explanation?.placed && ['Why it is here', sentence(explanation.placed.why)],
           !!protection && ['Failover', <ProtectionStatus status={protection.failover} />],
           ['Standby', <Standby seen={seen} />],
           !!protection && ['Restore', <ProtectionStatus status={protection.backup} />],
@@ -108,28 +155,18 @@ export function Protection({ seen }: { seen: Seen }) {
             'Last backup',
             [<Time ms={vm.last_backup_ms} />, vm.last_backup_repository && `, to ${vm.last_backup_repository}`],
           ],
-          !!vm.fence_proof && ['Last fence proof', sentence(vm.fence_proof)],
         ]}
       />
     </Card>
   );
 }
 
-function parseTags(text: string): Record<string, string> {
-  const pair = (line: string) => {
-    const [key = '', ...value] = line.split('=');
-    return [key.trim(), value.join('=').trim()] as const;
-  };
-  return Object.fromEntries(lines(text).map(pair));
-}
-
 export function EditProfile({ seen }: { seen: Seen }) {
   const { vm } = seen;
-  const tags = Object.entries(vm.tags).map(([key, value]) => (value ? `${key}=${value}` : key));
   const old = {
     name: nameOf(vm),
     description: vm.description,
-    tags: tags.join('\n'),
+    tags: tagsOf(vm).join('\n'),
     pool: vm.pool,
     cpu_weight: vm.cpu_weight,
     cpu_limit_percent: vm.cpu_limit_percent,
@@ -163,22 +200,6 @@ export function EditProfile({ seen }: { seen: Seen }) {
       <TextField label="Name" {...VM_NAME} {...bind('name')} />
       <TextArea label="Description" rows={2} {...bind('description')} />
       <TextArea label="Tags" hint="KEY or KEY=VALUE, one on each line." {...bind('tags')} />
-      <NumberField
-        label="CPU weight"
-        hint="Its share of a busy node's CPU time, relative to other VMs."
-        min={1}
-        max={10_000}
-        placeholder={String(CPU_WEIGHT_DEFAULT)}
-        {...bind('cpu_weight')}
-      />
-      <NumberField
-        label="CPU limit (%)"
-        hint="In percent of one host CPU."
-        min={10}
-        max={100_000}
-        placeholder="No limit"
-        {...bind('cpu_limit_percent')}
-      />
       {pools.length > 0 && (
         <SelectField
           label="Pool"
@@ -187,6 +208,27 @@ export function EditProfile({ seen }: { seen: Seen }) {
           {...bind('pool')}
         />
       )}
+      <Group title="CPU time">
+        <div class="fields">
+          {' '}
+          <NumberField
+            label="CPU weight"
+            hint="Its share of a busy node's CPU time, relative to other VMs."
+            min={1}
+            max={10_000}
+            placeholder={String(CPU_WEIGHT_DEFAULT)}
+            {...bind('cpu_weight')}
+          />
+          <NumberField
+            label="CPU limit (%)"
+            hint="In percent of one host CPU."
+            min={10}
+            max={100_000}
+            placeholder="No limit"
+            {...bind('cpu_limit_percent')}
+          />
+        </div>
+      </Group>
     </FormDialog>
   );
 }
