@@ -120,7 +120,15 @@ function LoadPool({ name }: { name: string }) {
   return query.data ? <EditPool pool={query.data.value} headers={query.data.headers} others={[]} /> : null;
 }
 
-function EditPool({ pool, headers, others }: { pool?: Pool; headers?: Record<string, string>; others: string[] }) {
+export function EditPool({
+  pool,
+  headers,
+  others,
+}: {
+  pool?: Pool;
+  headers?: Record<string, string>;
+  others: string[];
+}) {
   const { values, bind } = useForm({
     name: pool?.name ?? '',
     description: pool?.description ?? '',

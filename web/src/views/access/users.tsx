@@ -140,7 +140,7 @@ export function Users() {
   );
 }
 
-function CreateUser() {
+export function CreateUser() {
   const { values, bind } = useForm({ name: '', description: '', password: '', role: 'viewer', pool: '' });
   return (
     <FormDialog

@@ -145,7 +145,7 @@ function Run({ running, ms, error }: { running: boolean; ms: number; error: stri
   );
 }
 
-function EditPolicy({ repositories, policy }: SectionProps & { policy?: Policy }) {
+export function EditPolicy({ repositories, policy }: SectionProps & { policy?: Policy }) {
   const { values, bind } = useForm({
     name: policy?.name ?? '',
     repository: policy?.repository ?? repositories[0]?.name ?? '',

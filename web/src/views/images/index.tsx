@@ -62,7 +62,7 @@ export default function Images() {
   );
 }
 
-function Import() {
+export function Import() {
   const source = useSource();
   const { values, set, bind } = useForm({ name: '', storage: '', raw: false });
   const { name, storage, raw } = values;

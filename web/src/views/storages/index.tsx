@@ -1,10 +1,10 @@
-import { useState } from 'preact/hooks';
 import { api, ok } from '../../api/client';
 import type { Schema } from '../../api/types';
 import { bytes, plural, roughly, sentence } from '../../format';
 import { useQuery } from '../../state/query';
 import { navigate, path, usePath } from '../../state/router';
 import { can, canAnywhere } from '../../state/session';
+import { createStore, useStore } from '../../state/store';
 import { toastWarnings } from '../../state/toasts';
 import { startWork } from '../../state/work';
 import {
@@ -36,10 +36,14 @@ type Storage = Schema<'Storage'>;
 /** Listing makes every node check every storage, so it is not repeated at each change of the cluster. */
 const CHECK_MS = 15_000;
 
+const editCount = createStore(0);
+
+/** Makes the list load again. */
+export const edited = () => editCount.set(editCount.get() + 1);
+
 export default function Storages() {
   const [, name] = usePath();
-  const [edits, setEdits] = useState(0);
-  const edited = () => setEdits((old) => old + 1);
+  const edits = useStore(editCount);
   const query = useQuery(can('cluster.view') && (() => ok(api.GET('/storages'))), [edits], {
     live: false,
     everyMs: CHECK_MS,
@@ -211,7 +215,7 @@ function Detail({ storage, edited }: { storage: Storage; edited: () => void }) {
   );
 }
 
-function AddStorage({ edited }: { edited: () => void }) {
+export function AddStorage({ edited }: { edited: () => void }) {
   const { values, bind } = useForm({ name: '', path: '' });
   return (
     <FormDialog
