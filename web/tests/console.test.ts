@@ -28,13 +28,14 @@ import {
   visit,
 } from './browser.js';
 import { bell, consoleUrl, control, EMULATED_BOOT, eventually, NODES, setting, withProvider } from './cluster.js';
+import { doDailyWork, option } from './daily.js';
 import { showsLostHost, showsLostLeader } from './incidents.js';
 import { showLoad } from './load.js';
+import { FIRST_LOAD_BYTES_MAX } from './measure.js';
 
 const VM = 'browser-1';
 const MARKUP = '<img src=x onerror=alert(1)><b>bold</b>';
 const PASSWORD = 'a password for tests';
-const FIRST_LOAD_BYTES_MAX = 100_000;
 
 const browser = await launch();
 const admin = await newTab(browser, 1);
@@ -258,7 +259,7 @@ step('the keyboard searches and navigates, and the address keeps the search', as
 
   await admin.keyboard.press('Control+k');
   await dialog(admin).getByRole('combobox').fill(VM);
-  await admin.getByRole('option', { name: VM }).waitFor();
+  await option(admin, `${VM} VM, running`).waitFor();
   assert.deepEqual(await inaccessible(admin), []);
   await admin.keyboard.press('Enter');
   await heading(admin, VM).waitFor();
@@ -353,6 +354,7 @@ step('a VM is exported, imported from the download, and deleted with its disks',
   await dialog(admin).getByLabel('Also delete').check();
   await field(admin, 'Type 2 VMs to confirm').fill('2 VMs');
   await submit(admin, 'Delete');
+  await admin.getByText('Delete: done for 2 VMs').waitFor();
   assert.doesNotMatch(await bell('disk', 'list'), /imported-|original-/);
 });
 
@@ -391,6 +393,7 @@ step('a banner shows for as long as HA is off', async () => {
 });
 
 administer(admin, VM);
+doDailyWork(admin, VM);
 
 step('a viewer sees no forbidden action', async () => {
   await rest(admin, 'POST', '/users', { name: 'watcher', password: PASSWORD, role: 'viewer' });

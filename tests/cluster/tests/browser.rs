@@ -19,6 +19,20 @@ async fn the_console_works_in_chromium() -> Result<()> {
     cluster.boot_image(IMAGE).await?;
     let echo = crate::screen::echo_disk(&cluster)?;
     cluster.bell().text(&["image", "import", &echo.to_string_lossy(), "--name", ECHO]).await?;
+    run_script(cluster, "test").await
+}
+
+/// It also measures the first load, and takes the manual's pictures of the console.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_console_copes_with_1000_vms() -> Result<()> {
+    // Its network exists only to be shown, so the agents must not set it up on this machine.
+    let cluster = Cluster::start(Options { manage_networks: false, ..Options::patient(3) }).await?;
+    cluster.boot_image(IMAGE).await?;
+    run_script(cluster, "many-vms").await
+}
+
+/// Runs a script of `web/package.json` against the cluster.
+async fn run_script(mut cluster: Cluster, script: &str) -> Result<()> {
     let control = cluster.root().join("control.sock");
     let listener = UnixListener::bind(&control)?;
     let urls: Vec<String> = cluster.nodes().iter().map(|node| node.web_url()).collect();
@@ -28,7 +42,7 @@ async fn the_console_works_in_chromium() -> Result<()> {
             .env("BELLWETHER_CMDLINE", boot_image::CMDLINE);
     }
     let mut npm = npm
-        .args(["run", "test"])
+        .args(["run", script])
         .current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../web"))
         .env("BELLWETHER_URLS", urls.join(","))
         .env("BELLWETHER_PASSWORD", cluster.user("admin", "admin").await?)
