@@ -32,7 +32,9 @@ pub fn article(name: &str, text: &str) -> String {
         }
         events.push(event);
     }
-    to_html(events)
+    // A wide block scrolls, which the keyboard can do only if the block takes the focus.
+    let html = to_html(events).replace("<pre>", r#"<pre tabindex="0">"#);
+    html.replace("<table>", r#"<table tabindex="0">"#)
 }
 
 /// The summary without its title, in which the link to the page `current` is marked.
