@@ -4,6 +4,8 @@ export class ApiError extends Error {
     readonly code: string,
     message: string,
     readonly remedy = '',
+    /** The field of the request that is wrong: its path, or the end of that. */
+    readonly field = '',
   ) {
     super(message);
   }
@@ -24,11 +26,11 @@ export function unreachable(method = 'GET'): ApiError {
 
 /** Reads the API's error body. */
 export function errorFromBody(body: unknown, fallback = 'The request failed.'): ApiError {
-  const error = (body as { error?: { code?: string; message?: string; remedy?: string } } | null)?.error;
+  const error = (body as { error?: Partial<Record<'code' | 'message' | 'remedy' | 'field', string>> } | null)?.error;
   if (error?.code === 'etag_mismatch') {
     return new ApiError(error.code, 'This has changed since you opened it.', 'Close the dialog, and open it again.');
   }
-  return new ApiError(error?.code ?? 'unknown', error?.message ?? fallback, error?.remedy);
+  return new ApiError(error?.code ?? 'unknown', error?.message ?? fallback, error?.remedy, error?.field);
 }
 
 export function toApiError(error: unknown): ApiError {

@@ -1,11 +1,11 @@
 import { createContext, type ComponentChildren } from 'preact';
-import { useContext, useId, useLayoutEffect, useRef, useState } from 'preact/hooks';
+import { useContext, useEffect, useId, useLayoutEffect, useRef, useState } from 'preact/hooks';
 import { refresh } from '../state/live';
 import { createStore, useStore } from '../state/store';
 import { toastError } from '../state/toasts';
 import { isPending, works } from '../state/work';
 import { Button } from './button';
-import { TextField, useSubmit } from './fields';
+import { FormError, TextField, useSubmit } from './fields';
 import { ErrorNotice } from './status';
 
 const dialogs = createStore<{ id: number; content: ComponentChildren }[]>([]);
@@ -88,7 +88,10 @@ interface FormDialogProps extends DialogProps {
   action: string;
   danger?: boolean;
   disabled?: boolean;
-  /** The dialog closes if this succeeds, and otherwise shows the error. If it was closed meanwhile, a toast does. */
+  /**
+   * The dialog closes if this succeeds, and otherwise shows the error and marks its field. If it was closed meanwhile,
+   * a toast shows the error.
+   */
   onSubmit: () => Promise<unknown>;
 }
 
@@ -102,13 +105,23 @@ export function FormDialog({ action, danger, disabled, onSubmit, children, ...mo
   };
   const submit = useSubmit(() => onSubmit().then(close, fail).finally(refresh));
   const hasWork = useStore(works).some(isPending) && submit.busy;
+  const [errorId, body] = [useId(), useRef<HTMLDivElement>(null)];
+  // The fields learn of the error only after this component's layout effects.
+  useEffect(() => {
+    const blamed = body.current?.querySelector<HTMLElement>('[aria-invalid]');
+    blamed?.closest('details')?.setAttribute('open', '');
+    blamed?.focus();
+    blamed?.scrollIntoView({ block: 'center' });
+  }, [submit.error]);
   return (
     <Modal {...modal}>
       <form onSubmit={submit.onSubmit}>
-        <div class="dialog-body" tabIndex={0}>
-          {children}
+        <div ref={body} class="dialog-body" tabIndex={0}>
+          <FormError.Provider value={{ error: submit.error, id: errorId }}>{children}</FormError.Provider>
         </div>
-        <ErrorNotice error={submit.error} />
+        <div id={errorId} class="dialog-error">
+          <ErrorNotice error={submit.error} />
+        </div>
         <div class="dialog-foot">
           <Button onClick={close}>{hasWork ? 'Continue in the background' : 'Cancel'}</Button>
           <Button submit kind={danger ? 'danger' : 'primary'} busy={submit.busy} disabled={disabled}>

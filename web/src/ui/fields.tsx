@@ -1,25 +1,28 @@
-import type { ComponentChildren } from 'preact';
-import { useId, useState } from 'preact/hooks';
+import { createContext, type ComponentChildren } from 'preact';
+import { useContext, useId, useState } from 'preact/hooks';
 import { toApiError, type ApiError } from '../api/error';
 import { Icon } from './icon';
 
-interface Bound<T> {
+export interface Bound<T> {
   value: T;
   onChange: (value: T) => void;
+  /** The name of the request's field that gets the value. An error that names this field marks the control. */
+  field?: string;
 }
 
-interface FieldProps<T> extends Bound<T> {
+export interface FieldProps<T> extends Bound<T> {
   label: string;
   hint?: ComponentChildren;
   required?: boolean;
   disabled?: boolean;
 }
 
-/** The values of a form: `<TextField label="Name" {...bind('name')} />`. */
+/** The values of a form: `<TextField label="Name" {...bind('name')} />`. A key is also the name of its `field`. */
 export function useForm<Values extends object>(initial: Values) {
   const [values, setValues] = useState(initial);
   const set = (change: Partial<Values>) => setValues((old) => ({ ...old, ...change }));
   const bind = <Key extends keyof Values>(key: Key): Bound<Values[Key]> => ({
+    field: String(key),
     value: values[key],
     onChange: (value) => setValues((old) => ({ ...old, [key]: value })),
   });
@@ -43,23 +46,40 @@ export function useSubmit(run: () => Promise<unknown>) {
   return { ...state, onSubmit };
 }
 
+/** The error of the surrounding form, and the ID of the element that shows it. */
+export const FormError = createContext<{ error?: ApiError; id?: string }>({});
+
+/** The attributes of a control that the form's error blames, and a handler that ends that when the user edits it. */
+function useBlame(field: string | undefined) {
+  const { error, id } = useContext(FormError);
+  const [answered, setAnswered] = useState<ApiError>();
+  const isBlamed = !!field && error !== answered && error?.field.split('.').includes(field);
+  return {
+    blame: isBlamed ? { 'aria-invalid': true, 'aria-describedby': id } : undefined,
+    onInput: () => setAnswered(error),
+  };
+}
+
 interface Control {
   id: string;
   'aria-describedby'?: string;
+  'aria-invalid'?: boolean;
 }
 
 /** A label and a hint around any control. */
 export function Field(props: {
   label: string;
   hint?: ComponentChildren;
+  field?: string;
   children: (control: Control) => ComponentChildren;
 }) {
   const id = useId();
   const hintId = props.hint ? `${id}-hint` : undefined;
+  const { blame, onInput } = useBlame(props.field);
   return (
-    <div class="field">
+    <div class="field" onInput={onInput}>
       <label for={id}>{props.label}</label>
-      {props.children({ id, 'aria-describedby': hintId })}
+      {props.children({ id, 'aria-describedby': hintId, ...blame })}
       {props.hint && <small id={hintId}>{props.hint}</small>}
     </div>
   );
@@ -76,11 +96,11 @@ interface TextProps extends FieldProps<string> {
   inputMode?: 'numeric';
 }
 
-export function TextField({ label, hint, onChange, type = 'text', ...input }: TextProps) {
+export function TextField({ label, hint, field, onChange, type = 'text', ...input }: TextProps) {
   // Preact's types accept each of these input types, but not their union.
   const inputType = type as 'text';
   return (
-    <Field label={label} hint={hint}>
+    <Field label={label} hint={hint} field={field}>
       {(control) => (
         <input
           autocomplete="off"
@@ -98,11 +118,12 @@ export function TextField({ label, hint, onChange, type = 'text', ...input }: Te
 export function TextArea({
   label,
   hint,
+  field,
   onChange,
   ...area
 }: FieldProps<string> & { rows?: number; placeholder?: string }) {
   return (
-    <Field label={label} hint={hint}>
+    <Field label={label} hint={hint} field={field}>
       {(control) => (
         <textarea
           rows={3}
@@ -124,11 +145,11 @@ interface NumberProps extends FieldProps<number> {
 }
 
 /** An empty field counts as 0. With a placeholder, 0 is shown as empty. */
-export function NumberField({ label, hint, value, onChange, ...input }: NumberProps) {
+export function NumberField({ label, hint, field, value, onChange, ...input }: NumberProps) {
   const [typed, setTyped] = useState<string>();
   const formatted = value === 0 && input.placeholder ? '' : String(value);
   return (
-    <Field label={label} hint={hint}>
+    <Field label={label} hint={hint} field={field}>
       {(control) => (
         <input
           type="number"
@@ -174,19 +195,27 @@ export function Select<Value extends string>({
 export function SelectField<Value extends string>({
   label,
   hint,
+  field,
   ...select
 }: FieldProps<Value> & { options: readonly Option[] }) {
   return (
-    <Field label={label} hint={hint}>
+    <Field label={label} hint={hint} field={field}>
       {(control) => <Select {...control} {...select} />}
     </Field>
   );
 }
 
-export function Checkbox({ label, hint, value, onChange, ...input }: FieldProps<boolean>) {
+export function Checkbox({ label, hint, field, value, onChange, ...input }: FieldProps<boolean>) {
+  const { blame, onInput } = useBlame(field);
   return (
-    <label class="checkbox">
-      <input type="checkbox" {...input} checked={value} onChange={(event) => onChange(event.currentTarget.checked)} />
+    <label class="checkbox" onInput={onInput}>
+      <input
+        type="checkbox"
+        {...blame}
+        {...input}
+        checked={value}
+        onChange={(event) => onChange(event.currentTarget.checked)}
+      />
       <span>
         {label}
         {hint && <small>{hint}</small>}
@@ -199,12 +228,14 @@ export function Checkbox({ label, hint, value, onChange, ...input }: FieldProps<
 export function CheckList({
   label,
   hint,
+  field,
   options,
   value,
   onChange,
 }: FieldProps<string[]> & { options: readonly Option[] }) {
+  const { blame, onInput } = useBlame(field);
   return (
-    <fieldset class="field">
+    <fieldset class="field" tabIndex={blame && -1} {...blame} onInput={onInput}>
       <legend>{label}</legend>
       <div class="check-list">
         {options.map(pair).map(([option, text]) => (

@@ -4,12 +4,9 @@ import type { Schema } from '../../api/types';
 import { bytes, lines } from '../../format';
 import { useQuery } from '../../state/query';
 import { can, canAnywhere } from '../../state/session';
-import { Field, SelectField, TextArea, TextField, type Option } from '../../ui';
+import { Field, SelectField, TextArea, TextField, type Bound as BoundTo, type Option } from '../../ui';
 
-interface Bound {
-  value: string;
-  onChange: (value: string) => void;
-}
+type Bound = BoundTo<string>;
 
 interface NameProps extends Bound {
   label?: string;
@@ -21,7 +18,7 @@ interface NameProps extends Bound {
 
 export function NameField({ fixed, taken, label = 'Name', ...bound }: NameProps) {
   const hint = taken && <span class="tone-error">This name is in use.</span>;
-  return <TextField label={label} required maxLength={63} disabled={fixed} hint={hint} {...bound} />;
+  return <TextField field="name" label={label} required maxLength={63} disabled={fixed} hint={hint} {...bound} />;
 }
 
 export function CaField(bound: Bound) {
