@@ -21,8 +21,12 @@ import {
 } from '../../ui';
 import { DISPLAYS, FIRMWARES, SECOND_CD_SERIAL } from './machine';
 import { nicOn, pick, poolsToCreateIn, useResources, VM_NAME, within, type Resources } from './resources';
+import { parseTags } from './tags';
 
 const TITLE = 'Create a VM';
+
+const MEMORY_STEP_MIB = 2;
+const EMPTY_DISK_GIB = 32;
 
 const SYSTEMS = [
   ['', 'Choose the hardware yourself'],
@@ -41,11 +45,13 @@ const BLANK = {
   name: '',
   description: '',
   pool: '',
-  image: '',
+  tags: '',
+  /** Empty for none. Until the user chooses, it is the first one. */
+  image: undefined as string | undefined,
   network: 'default',
   storage: '',
   vcpus: 2,
-  memory_mib: 2048,
+  memory_gib: 2,
   disk_gib: 0,
   from_cd: false,
   os: '' as (typeof SYSTEMS)[number][0],
@@ -86,10 +92,11 @@ export function Create() {
 }
 
 function request(values: Values, { networks, images }: Resources): Schema<'ProvisionRequestInput'> {
-  const { name, description, pool, image, storage, vcpus, memory_mib, user, address, gateway, user_data } = values;
+  const { name, description, pool, image = '', storage, vcpus, user, address, gateway, user_data } = values;
   const { from_cd, second_cd, os, firmware, display } = values;
   const emulated = values.emulated && !os;
-  const isPc = from_cd || emulated || firmware !== 'bios' || display !== 'none';
+  const isCopy = !!image && !from_cd;
+  const isPc = !isCopy || emulated || firmware !== 'bios' || display !== 'none';
   const cd = (wanted: string, serial: string) =>
     images
       .filter((it) => from_cd && it.name === wanted)
@@ -97,7 +104,7 @@ function request(values: Values, { networks, images }: Resources): Schema<'Provi
   const spec: Schema<'VmSpecInput'> = {
     name,
     vcpus,
-    memory_mib,
+    memory_mib: Math.round((values.memory_gib * 1024) / MEMORY_STEP_MIB) * MEMORY_STEP_MIB,
     disks: [{ format: 'raw', bus: emulated ? 'sata' : '' }, ...cd(image, ''), ...cd(second_cd, SECOND_CD_SERIAL)],
     nics: nicOn(networks, values.network).map((nic) => ({ ...nic, model: emulated ? 'e1000' : '' })),
     hardware: isPc && !os ? { machine: 'pc-1', firmware, display } : undefined,
@@ -106,9 +113,9 @@ function request(values: Values, { networks, images }: Resources): Schema<'Provi
   const cloud_init = { user, ssh_keys, address, gateway, dns: words(values.dns), user_data: toHex(user_data) };
   return {
     vm: { spec, pool, os },
-    new_disks: [{ image: from_cd ? '' : image, storage, bytes: values.disk_gib * GIB }],
-    cloud_init: from_cd ? undefined : cloud_init,
-    edit: { description },
+    new_disks: [{ image: isCopy ? image : '', storage, bytes: values.disk_gib * GIB }],
+    cloud_init: isCopy ? cloud_init : undefined,
+    edit: { description, set_tags: parseTags(values.tags) },
     encrypt: values.encrypt,
     start: values.start,
   };
@@ -123,10 +130,14 @@ export function openWhenReady(name: string) {
   };
 }
 
-/** An ISO, which is known by the name of its file, goes into the CD drive. Its installer needs a screen and a disk. */
+/**
+ * An ISO, which is known by the name of its file, goes into the CD drive. Its installer needs a screen and a disk,
+ * and so does a VM without an image.
+ */
 function suiting(image?: Schema<'Volume'>): Partial<Values> {
   const from_cd = /[.-]iso(\.(xz|gz|zst))?$/im.test(`${image?.name}\n${image?.source}`);
-  return { from_cd, display: from_cd ? 'vga' : 'none', disk_gib: from_cd ? 32 : 0 };
+  if (image && !from_cd) return { from_cd, display: 'none', disk_gib: 0 };
+  return { from_cd, display: 'vga', disk_gib: EMPTY_DISK_GIB };
 }
 
 function CreateForm({ all }: { all: Resources }) {
@@ -135,17 +146,17 @@ function CreateForm({ all }: { all: Resources }) {
   const pool = pick(typed.pool, pools);
   const { images, networks, storages } = within(all, pool);
   const networkNames = networks.map((it) => it.name);
+  const image = pick(typed.image, [...images.map((it) => it.name), '']);
   const values = {
     ...typed,
     pool,
-    image: pick(
-      typed.image,
-      images.map((it) => it.name),
-    ),
+    image,
+    from_cd: typed.from_cd && !!image,
     network: pick(typed.network, [...networkNames, '']),
     storage: pick(typed.storage, storages),
-    start: typed.start && can('vm.power', pool),
+    start: typed.start && !!image && can('vm.power', pool),
   };
+  const isCopy = !!image && !values.from_cd;
   const choice = (key: 'pool' | 'image' | 'network' | 'storage') => ({ ...bind(key), value: values[key] });
   const create = () =>
     startWork(
@@ -155,21 +166,28 @@ function CreateForm({ all }: { all: Resources }) {
     );
 
   return (
-    <FormDialog wide title={TITLE} action="Create" disabled={!values.image} onSubmit={create}>
+    <FormDialog wide title={TITLE} action="Create" onSubmit={create}>
       {images.length === 0 && (
-        <Notice tone="warn" title={pool ? `Pool ${pool} has no image` : 'There is no image yet'}>
-          {pool ? 'An administrator can grant images to the pool.' : 'Import one under Images first.'}
+        <Notice title={pool ? `Pool ${pool} has no image` : 'There is no image yet'}>
+          {pool
+            ? 'An administrator can grant images to the pool.'
+            : 'Import one under Images, or create the VM with an empty disk.'}
         </Notice>
       )}
       <div class="fields">
         <TextField label="Name" hint="Letters, digits and hyphens." {...VM_NAME} {...bind('name')} />
         <SelectField
           label="Image"
-          options={images.map((it) => [it.name, `${it.name} (${bytes(it.bytes)})`])}
+          hint={!image && 'The VM stays stopped. Insert a CD or add a disk under its Hardware.'}
+          options={[
+            ...images.map((it) => [it.name, `${it.name} (${bytes(it.bytes)})`] as const),
+            ['', 'None, with an empty disk'],
+          ]}
           {...choice('image')}
-          onChange={(image) => {
-            const preset = suiting(images.find((it) => it.name === image));
-            set({ image, ...(preset.from_cd !== values.from_cd && preset) });
+          onChange={(next) => {
+            const preset = suiting(images.find((it) => it.name === next));
+            const isOtherKind = preset.from_cd !== values.from_cd || !next !== !image;
+            set({ image: next, ...(isOtherKind && preset) });
           }}
         />
         {pools.some(Boolean) && (
@@ -181,12 +199,14 @@ function CreateForm({ all }: { all: Resources }) {
           />
         )}
       </div>
-      <Checkbox
-        label="Install from this image"
-        hint="The image is an ISO file. It goes into the CD drive, and the disk starts empty."
-        {...bind('from_cd')}
-        onChange={(from_cd) => set(from_cd ? { from_cd, display: 'vga' } : { from_cd })}
-      />
+      {image && (
+        <Checkbox
+          label="Install from this image"
+          hint="The image is an ISO file. It goes into the CD drive, and the disk starts empty."
+          {...bind('from_cd')}
+          onChange={(from_cd) => set(from_cd ? { from_cd, display: 'vga' } : { from_cd })}
+        />
+      )}
       <div class="fields">
         <SelectField label="Operating system" hint={SYSTEM_HINTS[values.os]} options={SYSTEMS} {...bind('os')} />
         {values.from_cd && (
@@ -200,18 +220,28 @@ function CreateForm({ all }: { all: Resources }) {
       </div>
       <div class="fields">
         <NumberField label="vCPUs" required min={1} max={64} {...bind('vcpus')} />
-        <NumberField label="Memory (MiB)" required min={2} step={2} {...bind('memory_mib')} />
+        <NumberField label="Memory (GiB)" required step="any" {...bind('memory_gib')} field="memory_mib" />
         <NumberField
           label="Disk (GiB)"
-          required={values.from_cd}
-          placeholder={values.from_cd ? '' : 'As the image'}
+          required={!isCopy}
+          placeholder={isCopy ? 'As the image' : ''}
           {...bind('disk_gib')}
+          field="bytes"
         />
       </div>
       <div class="fields">
         <SelectField label="Network" options={[...networkNames, ['', 'No network']]} {...choice('network')} />
         <SelectField label="Storage" options={storages} {...choice('storage')} />
+      </div>
+      <div class="fields">
         <TextField label="Description" placeholder="Optional" {...bind('description')} />
+        <TextArea
+          label="Tags"
+          rows={2}
+          placeholder="KEY or KEY=VALUE, one on each line"
+          {...bind('tags')}
+          field="set_tags"
+        />
       </div>
       {!values.os && (
         <>
@@ -223,8 +253,8 @@ function CreateForm({ all }: { all: Resources }) {
         </>
       )}
       <Checkbox label="Encrypt its disks" hint="The cluster needs a recovery key." {...bind('encrypt')} />
-      {!values.from_cd && <CloudInit bind={bind} />}
-      {can('vm.power', pool) && <Checkbox label="Start it when it is ready" {...bind('start')} />}
+      {isCopy && <CloudInit bind={bind} />}
+      {image && can('vm.power', pool) && <Checkbox label="Start it when it is ready" {...bind('start')} />}
     </FormDialog>
   );
 }
