@@ -20,6 +20,7 @@ import {
 } from '../../ui';
 import { AddButton, confirmItem, dialogItem, rowMenu } from '../shared/actions';
 import { NameField } from '../shared/fields';
+import { OneVmPicker } from '../shared/vm-picker';
 import { useVolumes } from '../storages/volumes';
 
 type Pool = Schema<'Pool'>;
@@ -200,7 +201,7 @@ function AssignVm({ pool }: { pool: string }) {
       action="Move"
       onSubmit={() => api.PUT('/vms/{vm}/pool', { params: { path: { vm } }, body: { pool } })}
     >
-      <NameField label="VM" value={vm} onChange={setVm} />
+      <OneVmPicker label="VM" field="vm" required value={vm} onChange={setVm} />
       <p>
         Everyone with a role on {pool} gets access to the VM and its managed disks, which count against the quota. Those
         with a role only on its old pool lose theirs.

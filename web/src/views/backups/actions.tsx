@@ -1,6 +1,6 @@
 import { api } from '../../api/client';
 import type { Schema } from '../../api/types';
-import { dateTime, plural, quoted, words } from '../../format';
+import { dateTime, plural, quoted } from '../../format';
 import { act, toast, toastWarnings } from '../../state/toasts';
 import { startWork } from '../../state/work';
 import {
@@ -13,11 +13,11 @@ import {
   SelectField,
   Table,
   Tag,
-  TextField,
   useForm,
   type Option,
 } from '../../ui';
 import { NameField, StorageField } from '../shared/fields';
+import { OneVmPicker, VmPicker } from '../shared/vm-picker';
 
 export interface SectionProps {
   repositories: Schema<'Repository'>[];
@@ -61,18 +61,18 @@ export const FREEZE: Option[] = [
 ];
 
 export function BackUp({ repositories, vm = '' }: SectionProps & { vm?: string }) {
-  const { values, bind } = useForm({ vms: vm, repository: repositories[0]?.name ?? '', freeze: 'try' });
-  const { repository, freeze } = values;
-  const vms = words(values.vms);
+  const { values, bind } = useForm({ vms: vm ? [vm] : [], repository: repositories[0]?.name ?? '', freeze: 'try' });
+  const { vms, repository, freeze } = values;
   // `detach` alone keeps a backup running, also at cluster version 2. With `keep_running`, it would not do so there.
   const body = { repository, vms, no_freeze: freeze === 'never', require_freeze: freeze === 'require', detach: true };
   const start = () => api.POST('/backups', { body }).then(() => toast(`The backup of ${vms.join(', ')} has begun`));
   return (
     <FormDialog title="Back up now" action="Back up" onSubmit={start}>
-      <TextField
+      <VmPicker
         label="VMs"
         required
-        hint="Up to 32 names, separated by commas. They are backed up at one instant, and keep running."
+        max={32}
+        hint="Up to 32. They are backed up at one instant, and keep running."
         {...bind('vms')}
       />
       <div class="fields">
@@ -112,7 +112,7 @@ export function CopyBackups({ repositories, from }: SectionProps & { from: strin
   return (
     <FormDialog title={`Copy the backups of ${from}`} action="Copy" onSubmit={start}>
       <SelectField label="To repository" hint="Only what it lacks is sent." options={others} {...bind('to')} />
-      <TextField label="VM" placeholder="All VMs" {...bind('vm')} />
+      <OneVmPicker label="VM" anyName placeholder="All VMs" {...bind('vm')} />
     </FormDialog>
   );
 }

@@ -1,13 +1,14 @@
 import { api, ok } from '../../api/client';
 import type { Schema } from '../../api/types';
-import { lines, MIB, plural, sentence } from '../../format';
+import { count, lines, MIB, plural, sentence } from '../../format';
 import { useQuery } from '../../state/query';
-import { can } from '../../state/session';
+import { can, hasVersion } from '../../state/session';
 import { act } from '../../state/toasts';
 import {
   Badge,
   Card,
   Checkbox,
+  CheckList,
   Empty,
   FormDialog,
   Loaded,
@@ -19,13 +20,21 @@ import {
   useForm,
 } from '../../ui';
 import { AddButton, confirmItem, dialogItem, rowMenu } from '../shared/actions';
-import { NameField } from '../shared/fields';
+import { NameField, usePools } from '../shared/fields';
 import { Links, vmLink } from '../shared/lists';
-import { describeSchedule, SchedulePicker, TimeZoneField, VmPicker } from '../shared/pickers';
+import { describeSchedule, SchedulePicker, TimeZoneField } from '../shared/pickers';
+import { VmPicker } from '../shared/vm-picker';
 import { RepositoryField, type SectionProps } from './actions';
 import './policies.css';
 
 type Policy = Schema<'BackupPolicy'>;
+
+const NAMED_VMS_MAX = 256;
+const KEPT_MAX = 100_000;
+const COVERS = [
+  ['all', 'All VMs, including later ones'],
+  ['some', 'The VMs chosen below'],
+] as const;
 
 export const PERIODS = ['last', 'hourly', 'daily', 'weekly', 'monthly'] as const;
 
@@ -34,6 +43,16 @@ function retention({ keep }: Policy): string {
     keep?.[period] ? `${keep[period]} ${period === 'last' ? 'newest' : period}` : [],
   );
   return kept.join(', ') || 'All';
+}
+
+function coverage({ all_vms, pools, covered }: Policy) {
+  if (all_vms) return `All VMs (${count(covered.length)})`;
+  return (
+    <>
+      <Links names={covered} href={vmLink} max={3} />
+      {pools.length > 0 && <small>{`${pools.length > 1 ? 'Pools' : 'Pool'} ${pools.join(', ')}`}</small>}
+    </>
+  );
 }
 
 export function Policies({ repositories }: SectionProps) {
@@ -74,7 +93,7 @@ export function Policies({ repositories }: SectionProps) {
             rowKey={(it) => it.name}
             empty={
               <Empty icon="clock" title="No policies">
-                A policy backs up VMs on a schedule, by name or by tag, and deletes old backups.
+                A policy backs up all VMs or some of them on a schedule, and deletes old backups.
               </Empty>
             }
             columns={[
@@ -95,7 +114,7 @@ export function Policies({ repositories }: SectionProps) {
                   </>
                 ),
               },
-              { title: 'Covers', kind: 'text', cell: (it) => <Links names={it.covered} href={vmLink} max={3} /> },
+              { title: 'Covers', kind: 'text', cell: coverage },
               { title: 'Keeps', kind: 'text', cell: retention },
               {
                 title: 'Repository',
@@ -149,7 +168,9 @@ export function EditPolicy({ repositories, policy }: SectionProps & { policy?: P
   const { values, bind } = useForm({
     name: policy?.name ?? '',
     repository: policy?.repository ?? repositories[0]?.name ?? '',
+    covers: (policy?.all_vms ?? hasVersion(4)) ? 'all' : 'some',
     vms: policy?.vms ?? [],
+    pools: policy?.pools ?? [],
     tags: policy?.tags.join('\n') ?? '',
     schedule: policy?.schedule ?? '30 2 * * *',
     time_zone: policy?.time_zone ?? Intl.DateTimeFormat().resolvedOptions().timeZone,
@@ -167,10 +188,11 @@ export function EditPolicy({ repositories, policy }: SectionProps & { policy?: P
   const taken = useQuery(!policy && (() => ok(api.GET('/backup-policies')))).data?.policies.some(
     (it) => it.name === values.name,
   );
-  const { name, mibPerS, ...rest } = values;
+  const pools = usePools().map((it) => it.name);
+  const { name, mibPerS, covers, ...rest } = values;
   const body = {
     ...rest,
-    tags: lines(rest.tags),
+    ...(covers === 'all' ? { all_vms: true, vms: [], tags: [], pools: [] } : { tags: lines(rest.tags) }),
     keep: keep.values,
     copy_keep: rest.copy_to ? copies.values : all,
     bytes_per_s: Math.round(mibPerS * MIB),
@@ -187,20 +209,28 @@ export function EditPolicy({ repositories, policy }: SectionProps & { policy?: P
         <NameField fixed={!!policy} taken={taken} {...bind('name')} />
         <RepositoryField repositories={repositories} {...bind('repository')} />
       </div>
-      <div class="fields">
-        <VmPicker label="VMs" {...bind('vms')} />
-        <TextArea
-          label="And VMs with any of these tags"
-          rows={2}
-          hint="KEY or KEY=VALUE, one on each line"
-          {...bind('tags')}
-        />
-      </div>
+      {hasVersion(4) && <SelectField label="Covers" options={COVERS} {...bind('covers')} />}
+      {covers === 'some' && (
+        <>
+          <div class="fields">
+            <VmPicker label="VMs" max={NAMED_VMS_MAX} {...bind('vms')} />
+            <TextArea
+              label="And VMs with any of these tags"
+              rows={2}
+              hint="KEY or KEY=VALUE, one on each line"
+              {...bind('tags')}
+            />
+          </div>
+          {hasVersion(4) && pools.length > 0 && (
+            <CheckList label="And the VMs of these pools" options={pools} {...bind('pools')} />
+          )}
+        </>
+      )}
       <SchedulePicker label="Schedule" required {...bind('schedule')} />
       <TimeZoneField {...bind('time_zone')} />
       <div class="fields retention">
         {PERIODS.map((period) => (
-          <NumberField key={period} label={`Keep ${period}`} placeholder="None" {...keep.bind(period)} />
+          <NumberField key={period} label={`Keep ${period}`} max={KEPT_MAX} placeholder="None" {...keep.bind(period)} />
         ))}
       </div>
       <p class="muted">
@@ -218,7 +248,13 @@ export function EditPolicy({ repositories, policy }: SectionProps & { policy?: P
       {values.copy_to && (
         <div class="fields retention">
           {PERIODS.map((period) => (
-            <NumberField key={period} label={`Copies: ${period}`} placeholder="None" {...copies.bind(period)} />
+            <NumberField
+              key={period}
+              label={`Copies: ${period}`}
+              max={KEPT_MAX}
+              placeholder="None"
+              {...copies.bind(period)}
+            />
           ))}
         </div>
       )}

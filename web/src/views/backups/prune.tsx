@@ -4,6 +4,7 @@ import { bytes, dateTime, plural } from '../../format';
 import { toast, toastWarnings } from '../../state/toasts';
 import { Confirm, FormDialog, NumberField, openDialog, Table, TextField, useForm } from '../../ui';
 import { TimeZoneField } from '../shared/pickers';
+import { OneVmPicker } from '../shared/vm-picker';
 import { backupWork } from './actions';
 import { PERIODS } from './policies';
 
@@ -56,7 +57,7 @@ export function Prune({ repository }: { repository: string }) {
         ))}
       </div>
       <div class="fields">
-        <TextField label="VM" placeholder="All VMs" {...bind('vm')} />
+        <OneVmPicker label="VM" anyName placeholder="All VMs" {...bind('vm')} />
         <TimeZoneField {...bind('time_zone')} />
       </div>
       <TextField

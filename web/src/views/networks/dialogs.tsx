@@ -6,6 +6,7 @@ import { compareNames } from '../../search';
 import { hasVersion } from '../../state/session';
 import { Checkbox, FormDialog, Notice, NumberField, SelectField, TextArea, TextField, useForm } from '../../ui';
 import { NameField } from '../shared/fields';
+import { OneVmPicker } from '../shared/vm-picker';
 
 export type Network = Schema<'Network'>;
 
@@ -70,6 +71,7 @@ export function EditFirewall({ network: { name, firewall, members } }: { network
     >
       <TextArea
         label="Rules"
+        field="rules"
         rows={8}
         placeholder={'in,accept,tcp,port=22,address=10.0.0.0/8\nin,drop'}
         hint="One on each line: in or out, accept or drop, then optionally a protocol, port= and address=."
@@ -133,10 +135,10 @@ export function AddForward({ network: { name, members } }: { network: Network })
         />
       </div>
       <div class="fields">
-        <SelectField
+        <OneVmPicker
           label="VM"
           required
-          options={vms}
+          among={vms}
           hint={vms.length === 0 && 'No VM is on this network yet.'}
           {...bind('vm')}
         />

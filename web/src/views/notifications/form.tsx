@@ -3,6 +3,7 @@ import type { Schema } from '../../api/types';
 import { words } from '../../format';
 import { Checkbox, FormDialog, SelectField, TextArea, TextField, useForm } from '../../ui';
 import { CaField, NameField } from '../shared/fields';
+import { VmPicker } from '../shared/vm-picker';
 
 export type Target = Schema<'Notification'>;
 
@@ -95,7 +96,7 @@ export function EditTarget({ target, others }: { target?: Target; others: string
     kind: target?.mail ? 'mail' : 'webhook',
     level: target?.level || 'warn',
     nodes: target?.nodes.join(', ') ?? '',
-    vms: target?.vms.join(', ') ?? '',
+    vms: target?.vms ?? [],
     pools: target?.pools.join(', ') ?? '',
     text: target?.text ?? '',
     ca_pem: target?.ca_pem ?? '',
@@ -103,7 +104,7 @@ export function EditTarget({ target, others }: { target?: Target; others: string
   const [webhook, mail] = [useWebhook(target?.webhook), useMail(target?.mail)];
   const { name, kind, ...rest } = values;
   const channel = kind === 'mail' ? mail : webhook;
-  const body = { ...rest, ...channel.body, nodes: words(rest.nodes), vms: words(rest.vms), pools: words(rest.pools) };
+  const body = { ...rest, ...channel.body, nodes: words(rest.nodes), pools: words(rest.pools) };
   const taken = others.includes(name);
   return (
     <FormDialog
@@ -128,7 +129,7 @@ export function EditTarget({ target, others }: { target?: Target; others: string
       {channel.fields}
       <div class="fields">
         <TextField label="Only about these nodes" placeholder="Any" {...bind('nodes')} />
-        <TextField label="Or these VMs" placeholder="Any" {...bind('vms')} />
+        <VmPicker label="Or these VMs" anyName placeholder="Any" {...bind('vms')} />
         <TextField label="Or these pools" placeholder="Any" {...bind('pools')} />
         <TextField label="Only with this text" placeholder="Any" {...bind('text')} />
       </div>

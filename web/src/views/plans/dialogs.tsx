@@ -1,12 +1,12 @@
 import { useState } from 'preact/hooks';
 import { api, ok } from '../../api/client';
 import type { Schema } from '../../api/types';
-import { words } from '../../format';
 import { useQuery } from '../../state/query';
 import { path } from '../../state/router';
 import { Button, Card, Checkbox, Confirm, FormDialog, NumberField, TextArea, TextField, useForm } from '../../ui';
 import { formatPairs, NameField, parsePairs } from '../shared/fields';
 import { SchedulePicker, TimeZoneField } from '../shared/pickers';
+import { VmPicker } from '../shared/vm-picker';
 import { GateField, KeepField, Preview, recover, useDryRun } from './run-parts';
 
 export type Plan = Schema<'RecoveryPlan'>;
@@ -77,7 +77,7 @@ export function RunPlan({ name, mode }: { name: string; mode: keyof typeof MODES
 interface Tier {
   id: number;
   name: string;
-  vms: string;
+  vms: string[];
   gate: string;
   gate_timeout_s: number;
 }
@@ -85,7 +85,7 @@ interface Tier {
 let lastTier = 0;
 
 function draft(tier?: Schema<'RecoveryTier'>): Tier {
-  return { id: ++lastTier, name: '', gate: '', gate_timeout_s: 0, ...tier, vms: tier?.vms.join(', ') ?? '' };
+  return { id: ++lastTier, name: '', gate: '', gate_timeout_s: 0, ...tier, vms: tier?.vms ?? [] };
 }
 
 export function EditPlan({ plan, others }: { plan?: Plan; others: string[] }) {
@@ -100,7 +100,7 @@ export function EditPlan({ plan, others }: { plan?: Plan; others: string[] }) {
   const replicas = useQuery(() => ok(api.GET('/replications')), [], { live: false }).data?.replications.filter(
     (it) => it.role === 'replica',
   );
-  const planned = new Set(tiers.flatMap((it) => words(it.vms)));
+  const planned = new Set(tiers.flatMap((it) => it.vms));
   const left = replicas?.flatMap((it) => it.vms).filter((vm) => !planned.has(vm)) ?? [];
   const { name, ...rest } = values;
   const taken = others.includes(name);
@@ -111,7 +111,7 @@ export function EditPlan({ plan, others }: { plan?: Plan; others: string[] }) {
         ...rest,
         networks: parsePairs(rest.networks),
         addresses: parsePairs(rest.addresses),
-        tiers: tiers.map(({ name, vms, gate, gate_timeout_s }) => ({ name, vms: words(vms), gate, gate_timeout_s })),
+        tiers: tiers.map(({ name, vms, gate, gate_timeout_s }) => ({ name, vms, gate, gate_timeout_s })),
       },
     });
   return (
@@ -124,7 +124,7 @@ export function EditPlan({ plan, others }: { plan?: Plan; others: string[] }) {
     >
       <NameField fixed={!!plan} taken={taken} {...bind('name')} />
       {tiers.map((tier, index) => (
-        <TierFields key={tier.id} tier={tier} index={index} tiers={tiers} setTiers={setTiers} />
+        <TierFields key={tier.id} tier={tier} index={index} tiers={tiers} setTiers={setTiers} left={left} />
       ))}
       <div class="row">
         <Button small icon="plus" onClick={() => setTiers([...tiers, draft()])}>
@@ -152,7 +152,10 @@ function TierFields({
   index,
   tiers,
   setTiers,
+  left,
 }: {
+  /** The replicas that are in no tier. */
+  left: string[];
   tier: Tier;
   index: number;
   tiers: Tier[];
@@ -191,7 +194,7 @@ function TierFields({
         <GateField {...bind('gate')} />
         <NumberField label="Timeout (seconds)" placeholder="300" {...bind('gate_timeout_s')} />
       </div>
-      <TextField label="VMs" required hint="Names, separated by commas. They start together." {...bind('vms')} />
+      <VmPicker label="VMs" required anyName among={left} hint="They start together." {...bind('vms')} />
     </Card>
   );
 }

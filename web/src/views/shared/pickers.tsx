@@ -1,30 +1,5 @@
 import { useState } from 'preact/hooks';
-import { api, ok } from '../../api/client';
-import { nameOf } from '../../parts/names';
-import { useQuery, useSettled } from '../../state/query';
-import { CheckList, SearchField, SelectField, TextField, type Option } from '../../ui';
-
-interface Props<T> {
-  label: string;
-  value: T;
-  onChange: (value: T) => void;
-}
-
-const OFFERED_MAX = 30;
-
-/** Chooses VMs by name. Those that are chosen stay listed, whatever the search. */
-export function VmPicker(props: Props<string[]>) {
-  const [text, setText] = useState('');
-  const query = { search: useSettled(text), page_size: OFFERED_MAX };
-  const found = useQuery(() => ok(api.GET('/vms', { params: { query } })), [query], { live: false, keep: true }).data;
-  const options = [...new Set([...(found?.vms.map(nameOf) ?? []), ...props.value])];
-  return (
-    <div class="stack">
-      <CheckList {...props} options={options} hint={options.length === 0 && 'No VM found.'} />
-      {(text || found?.next_page_token) && <SearchField label="Find more VMs" value={text} onChange={setText} />}
-    </div>
-  );
-}
+import { SelectField, TextField, type Bound, type FieldProps, type Option } from '../../ui';
 
 const DAYS = ['Sunday', 'Monday', 'Tuesday', 'Wednesday', 'Thursday', 'Friday', 'Saturday'];
 /** By the last three fields of a cron expression. */
@@ -50,7 +25,7 @@ export function describeSchedule(schedule: string): string {
   return days ? `${REPEATS.get(days)} at ${time}` : schedule;
 }
 
-export function SchedulePicker({ label, required, value, onChange }: Props<string> & { required?: boolean }) {
+export function SchedulePicker({ label, required, field, value, onChange }: FieldProps<string>) {
   const { days, time } = parse(value);
   const [isCron, setCron] = useState(!days && !['', '@hourly'].includes(value));
   const write = (at: string, on: string) => onChange(`${at.split(':').map(Number).reverse().join(' ')} ${on}`);
@@ -68,7 +43,16 @@ export function SchedulePicker({ label, required, value, onChange }: Props<strin
         value={isCron ? 'cron' : days || value}
         onChange={choose}
       />
-      {isCron && <TextField label="Expression" required placeholder="30 2 * * *" value={value} onChange={onChange} />}
+      {isCron && (
+        <TextField
+          field={field}
+          label="Expression"
+          required
+          placeholder="30 2 * * *"
+          value={value}
+          onChange={onChange}
+        />
+      )}
       {!isCron && days && (
         <TextField label="At" type="time" required value={time} onChange={(at) => at && write(at, days)} />
       )}
@@ -76,7 +60,7 @@ export function SchedulePicker({ label, required, value, onChange }: Props<strin
   );
 }
 
-export function TimeZoneField(bound: Omit<Props<string>, 'label'>) {
+export function TimeZoneField(bound: Bound<string>) {
   const zones = new Set([bound.value || 'UTC', 'UTC', ...Intl.supportedValuesOf('timeZone')]);
   return <SelectField label="Time zone" options={[...zones]} {...bound} value={bound.value || 'UTC'} />;
 }

@@ -1,11 +1,12 @@
 import { useState } from 'preact/hooks';
 import { api, ok } from '../../api/client';
 import type { Schema } from '../../api/types';
-import { MIB, words } from '../../format';
+import { MIB } from '../../format';
 import { useQuery } from '../../state/query';
 import { navigate } from '../../state/router';
-import { Checkbox, Confirm, FormDialog, Group, NumberField, SelectField, TextField, useForm } from '../../ui';
+import { Checkbox, Confirm, FormDialog, Group, NumberField, SelectField, useForm } from '../../ui';
 import { NameField } from '../shared/fields';
+import { VmPicker } from '../shared/vm-picker';
 
 export type Replication = Schema<'Replication'>;
 
@@ -73,16 +74,17 @@ function useSettings(old?: Schema<'ReplicationSettings'> | null) {
 }
 
 export function EnableReplication({ sites }: { sites: string[] }) {
-  const { values, bind } = useForm({ vms: '', group: '', site: sites[0] ?? '' });
+  const { values, bind } = useForm({ vms: [] as string[], group: '', site: sites[0] ?? '' });
   const { fields, settings } = useSettings();
-  const vms = words(values.vms);
+  const { vms } = values;
   const body = { vms, site: values.site, group: vms.length > 1 ? values.group : '', settings };
   return (
     <FormDialog title="Replicate VMs" action="Replicate" onSubmit={() => api.POST('/replications', { body })}>
-      <TextField
+      <VmPicker
         label="VMs"
         required
-        hint="Up to 32 names, separated by commas. Several VMs form a group that always recovers to one instant."
+        max={32}
+        hint="Up to 32. Several VMs form a group that always recovers to one instant."
         {...bind('vms')}
       />
       {vms.length > 1 && <NameField label="Name of the group" {...bind('group')} />}
@@ -93,12 +95,12 @@ export function EnableReplication({ sites }: { sites: string[] }) {
 }
 
 export function AddVms({ replication: { name, site } }: { replication: Replication }) {
-  const { values, bind } = useForm({ vms: '' });
-  const body = { vms: words(values.vms), site, group: name };
+  const { values, bind } = useForm({ vms: [] as string[] });
+  const body = { vms: values.vms, site, group: name };
   return (
     <FormDialog title={`Add VMs to ${name}`} action="Add" onSubmit={() => api.POST('/replications', { body })}>
       <p>Only the new VMs are copied. The group gets no new recovery point until that is complete.</p>
-      <TextField label="VMs" required hint="Names, separated by commas" {...bind('vms')} />
+      <VmPicker label="VMs" required {...bind('vms')} />
     </FormDialog>
   );
 }

@@ -22,6 +22,7 @@ import {
   Time,
   useForm,
 } from '../../ui';
+import { VmPicker } from '../shared/vm-picker';
 import { about, changed, showNotes, unchanged, type Seen } from './requests';
 
 const RESTARTS = [
@@ -124,7 +125,7 @@ function rulesOf({ spec, rules }: Vm) {
     failback: rules?.failback ?? 'never',
     hard: named('hard'),
     soft: named('soft'),
-    start_after: rules?.start_after.join(', ') ?? '',
+    start_after: rules?.start_after ?? [],
     times: rules?.restarts_max ?? 0,
     period_s: rules?.restarts_period_s || 3600,
     pre_copy: rules?.pre_copy ?? 'finish',
@@ -149,7 +150,7 @@ function Rules({ seen }: { seen: Seen }) {
             ['After a failure', RESTARTS.find(([key]) => key === rules.restart)?.[1]],
             ['Restart priority', rules.priority, HINTS.priority],
             ['Restart limit', rules.times ? `${rules.times} in ${duration(rules.period_s * 1000)}` : 'None'],
-            ['Starts after', rules.start_after],
+            ['Starts after', rules.start_after.join(', ')],
             ['Arbiter', sentence(seen.vm.arbiter), ARBITERS[seen.vm.arbiter]],
           ]}
         />
@@ -190,7 +191,7 @@ function ruleChanges(old: ReturnType<typeof rulesOf>, values: typeof old): Schem
     possible_owners: possible && { nodes: possible },
     preferred_owners: preferred && { nodes: preferred },
     anti_affinity: (hard ?? soft) === undefined ? null : { groups: Object.fromEntries(groups) },
-    start_after: start_after === undefined ? null : { vms: words(start_after) },
+    start_after: start_after === undefined ? null : { vms: start_after },
     restart_limit: (times ?? period_s) === undefined ? null : { times: values.times, period_s: values.period_s },
   };
 }
@@ -215,7 +216,7 @@ function EditRules({ seen, nodes }: { seen: Seen; nodes: Node[] | undefined }) {
             {...bind('period_s')}
           />
         </div>
-        <TextField label="Starts after" hint={HINTS.startAfter} {...bind('start_after')} />
+        <VmPicker label="Starts after" hint={HINTS.startAfter} {...bind('start_after')} />
       </Group>
       <Group title="Placement">
         {options && (
