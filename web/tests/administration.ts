@@ -87,7 +87,9 @@ export function administer(page: Page, vm: string): void {
     await bell('backup', 'create', 'big');
     await open(page, '/backups/policies', 'Add policy');
     await field(page, 'Name').fill('weekly');
-    await field(page, 'big').check();
+    await field(page, 'Covers').selectOption('some');
+    await field(page, 'VMs').fill('big');
+    await page.getByRole('option', { name: 'big', exact: true }).click();
     await field(page, 'Schedule').selectOption('Every Friday');
     await field(page, 'At').first().fill('22:05');
     assert.deepEqual([...(await inaccessible(page)), ...(await unreadable(page))], []);

@@ -12,6 +12,9 @@ export const SCHEMES = ['light', 'dark'] as const;
 const FAILED_REQUEST =
   /^(Failed to load resource: (net::|.* status of (401|412|50[34]))|WebSocket connection to .* failed)/;
 
+/** Paths of the API whose next refusal a test expects. */
+export const expectedRefusals: string[] = [];
+
 /** Script errors, violations of the content security policy, refused requests, and requests to other origins. */
 export const problems: string[] = [];
 
@@ -35,6 +38,8 @@ export async function newTab(browser: Browser, node: number, provider?: string):
     if (provider && message.location().url.startsWith(provider)) return;
     // An upload begins by asking for an earlier one.
     if (message.location().url.includes('/api/v1/uploads/') && text.includes('status of 404')) return;
+    const expected = expectedRefusals.findIndex((path) => message.location().url.endsWith(path));
+    if (expected >= 0 && /status of 4/.test(text)) return void expectedRefusals.splice(expected, 1);
     if (message.type() === 'error' && !FAILED_REQUEST.test(text)) problems.push(`${message.location().url}: ${text}`);
   });
   page.on('request', (request) => {

@@ -29,6 +29,7 @@ import {
 } from './browser.js';
 import { bell, consoleUrl, control, EMULATED_BOOT, eventually, NODES, setting, withProvider } from './cluster.js';
 import { doDailyWork, option } from './daily.js';
+import { fillInForms } from './forms.js';
 import { showsLostHost, showsLostLeader } from './incidents.js';
 import { showLoad } from './load.js';
 import { FIRST_LOAD_BYTES_MAX } from './measure.js';
@@ -124,7 +125,7 @@ step('a VM is created from an image, and markup in its description stays text', 
   await field(admin, 'Name').fill(VM);
   await field(admin, 'Image').selectOption(setting('IMAGE'));
   await field(admin, 'vCPUs').fill('1');
-  await field(admin, 'Memory (MiB)').fill('64');
+  await field(admin, 'Memory (GiB)').fill('0.0625');
   await field(admin, 'Network').selectOption('');
   await field(admin, 'Description').fill(MARKUP);
   assert.deepEqual(await inaccessible(admin), []);
@@ -166,7 +167,7 @@ stepOnRealKvm('the screen shows the guest, takes keys, and lets the keyboard out
   await field(admin, 'Name').fill('pc');
   await field(admin, 'Image').selectOption(setting('ECHO'));
   await field(admin, 'vCPUs').fill('1');
-  await field(admin, 'Memory (MiB)').fill('64');
+  await field(admin, 'Memory (GiB)').fill('0.0625');
   await field(admin, 'Network').selectOption('');
   await field(admin, 'Display').selectOption('vga');
   await submit(admin, 'Create');
@@ -393,6 +394,7 @@ step('a banner shows for as long as HA is off', async () => {
 });
 
 administer(admin, VM);
+fillInForms(admin);
 doDailyWork(admin, VM);
 
 step('a viewer sees no forbidden action', async () => {
