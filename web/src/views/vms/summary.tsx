@@ -199,7 +199,7 @@ export function EditProfile({ seen }: { seen: Seen }) {
     <FormDialog title={`Edit ${old.name}`} action="Save" onSubmit={save}>
       <TextField label="Name" {...VM_NAME} {...bind('name')} />
       <TextArea label="Description" rows={2} {...bind('description')} />
-      <TextArea label="Tags" hint="KEY or KEY=VALUE, one on each line." {...bind('tags')} />
+      <TextArea label="Tags" hint="KEY or KEY=VALUE, one on each line." {...bind('tags')} field="set_tags" />
       {pools.length > 0 && (
         <SelectField
           label="Pool"
