@@ -1,6 +1,6 @@
 import { api, ok } from '../../api/client';
 import type { Schema, Vm } from '../../api/types';
-import { bytes, mib, plural, quoted } from '../../format';
+import { bytes, MIB, mib, plural, quoted } from '../../format';
 import { activityColumns, cpuOf, Figure, LOAD_REFRESH_MS } from '../../parts/load';
 import { useQuery } from '../../state/query';
 import { Badge, type Column } from '../../ui';
@@ -43,7 +43,7 @@ export function useLoadColumns(vms: Vm[] = []): Column<Vm>[] {
         const usage = loadOf(vm)?.usage;
         return share(usage ? bytes(usage.memory_bytes) : '', mib(vm.spec?.memory_mib ?? 0));
       },
-      sort: (vm) => loadOf(vm)?.usage?.memory_bytes ?? 0,
+      sort: (vm) => loadOf(vm)?.usage?.memory_bytes ?? (vm.spec?.memory_mib ?? 0) * MIB,
     },
     ...activityColumns(loadOf),
     {
