@@ -31,7 +31,7 @@ pub enum BackupCommand {
         /// VM name or ID
         vm: String,
     },
-    /// Show each VM's last good backup, the VMs that could not be restored, and the work under way
+    /// Show each VM's last good backup, the VMs that would not be restorable, and the work under way
     #[command(after_help = "Example:\n  bell backup status")]
     Status,
     /// List backups, the oldest first

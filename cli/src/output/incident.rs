@@ -59,8 +59,9 @@ pub fn details(incident: &v1::Incident) -> String {
         text += &format!("{}\n", vms.render(None));
     }
     text += "Timeline\n";
+    let first_ms = incident.timeline.first().map_or(0, |it| it.at_ms);
     for it in &incident.timeline {
-        let offset = measured_ms(it.at_ms.saturating_sub(incident.began_ms));
+        let offset = measured_ms(it.at_ms.saturating_sub(first_ms));
         text += &format!("  {}  +{offset:<9} {}\n", local(it.at_ms), escape(&it.text));
     }
     text

@@ -67,7 +67,10 @@ impl Notice {
             let text = shorten(&format!("{} {when}. {}", it.title, it.text), LINE_CHARS_MAX);
             body += &format!("{text}\nFor the timeline, run `bell incident show {}`.\n\n", it.id);
         }
-        body + &self.lines(usize::MAX).join("\n") + "\n"
+        for line in self.lines(usize::MAX) {
+            body += &format!("{line}\n");
+        }
+        body
     }
 
     /// One line for each of the first `events_max` events, and lines that count the omitted and the dropped events.

@@ -104,6 +104,8 @@ impl<'a> Seen<'a> {
         } else {
             "warn"
         };
+        let latest_loss = incident.last_contact.unwrap_or(incident.detected_at);
+        let began_ms = if incident.is_open() { latest_loss } else { incident.began_at() };
         let mut sentences = words::fates(self);
         sentences.extend(risk);
         v1::Incident {
@@ -113,7 +115,7 @@ impl<'a> Seen<'a> {
             level: level.into(),
             title: words::title(self),
             text: sentences.join(" "),
-            began_ms: incident.last_contact.unwrap_or(incident.detected_at),
+            began_ms,
             ended_ms: incident.ended_at.unwrap_or(0),
             vm_count: self.vms.len() as u64,
             downtime_ms: self.downtime_ms(),

@@ -21,7 +21,7 @@ pub fn title(seen: &Seen<'_>) -> String {
     let was_down = incident.vms.values().filter_map(|vm| vm.proof.as_ref()).any(shows_death);
     if !incident.is_open() {
         return match incident.cause {
-            IncidentCause::Unreachable if was_down => format!("{host} was down"),
+            IncidentCause::Unreachable if was_down => format!("{host} was lost"),
             IncidentCause::Unreachable => format!("{host} was unreachable"),
             IncidentCause::Reboot => format!("{host} rebooted unexpectedly"),
             IncidentCause::Storage => format!("{host} could not reach shared storage"),

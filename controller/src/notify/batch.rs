@@ -22,21 +22,9 @@ impl Batch {
     pub fn next(state: &State, voters: &Voters, name: &str) -> Option<Self> {
         let target = state.notifications.targets.get(name)?;
         let (filter, delivery) = (&target.settings.filter, &target.delivery);
-        let mut events = Vec::from_iter(target.waiting(state).take(EVENTS_MAX));
-        let mut cursor = events.last().map_or(delivery.cursor, |event| event.seq);
-        let mut ended = BTreeSet::new();
-        // The end of an incident waits for a batch with room, so that the cursor can pass its deferred events.
-        if events.len() < EVENTS_MAX {
-            ended.extend(target.ended(state).map(|it| it.id));
-        }
-        if !ended.is_empty() {
-            let is_of_ended = |id: Option<u64>| id.is_some_and(|id| ended.contains(&id));
-            events.retain(|it| !is_of_ended(it.incident));
-            let all = state.events.iter().filter(|it| is_of_ended(it.incident));
-            events.extend(all.filter(|it| filter.matches(it)));
-            events.sort_by_key(|it| it.seq);
-            cursor = state.next_event.saturating_sub(1);
-        }
+        let events = Vec::from_iter(target.waiting(state).take(EVENTS_MAX));
+        let cursor = events.last().map_or(delivery.cursor, |event| event.seq);
+        let ended = BTreeSet::from_iter(target.ended(state).map(|it| it.id));
         let dropped = delivery.dropped.saturating_sub(delivery.dropped_reported);
         if events.is_empty() && ended.is_empty() && dropped == 0 {
             return None;

@@ -105,14 +105,18 @@ fn is_urgent(state: &State, name: &str) -> bool {
 async fn wait_for_events(controller: &Controller, name: &str) {
     let mut seen = None;
     loop {
-        let now = {
+        {
             let state = controller.state();
-            Some((state.next_event, state.incidents.open().count()))
-        };
-        if now != seen && next_batch(controller, name).is_some() {
-            return;
+            let Some(target) = state.notifications.targets.get(name) else { return };
+            // The end of an incident raises no event, and neither does the end of a deferral.
+            let may_be_due = seen != Some(state.next_event) || !target.delivery.told.is_empty();
+            if may_be_due
+                && (target.is_due(&state, controller.clock.now_ms()) || is_urgent(&state, name))
+            {
+                return;
+            }
+            seen = Some(state.next_event);
         }
-        seen = now;
         sleep(POLL_INTERVAL).await;
     }
 }

@@ -11,6 +11,7 @@ use std::path::Path;
 
 use bellwether_core::State;
 use bellwether_core::access::auth::Permission;
+use bellwether_core::incidents::Incident;
 use bellwether_core::legacy::{precedes_vm, precedes_vm_list, without_placement};
 use bellwether_core::storage::catalog::VolumeKind;
 use bellwether_member::support::HIDDEN;
@@ -135,7 +136,13 @@ impl Censor<'_> {
         let text = stored.and_then(|it| it.summary.as_ref()).unwrap_or(&event.text);
         let text = self.text(text, &event.vm);
         let node = if self.scope.sees_nodes() { event.node } else { String::new() };
-        v1::Event { text, node, ..event }
+        let incident = if self.sees_incident(event.incident) { event.incident } else { 0 };
+        v1::Event { text, node, incident, ..event }
+    }
+
+    fn sees_incident(&self, id: u64) -> bool {
+        let sees_a_vm = |it: &Incident| it.vms.values().any(|vm| self.scope.sees(&vm.pool));
+        self.scope.sees_nodes() || self.state.incidents.get(id).is_some_and(sees_a_vm)
     }
 
     /// Hides the nodes, host paths and VMs in `text` that the caller may not see. If the text is about a VM, `subject`

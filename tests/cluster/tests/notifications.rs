@@ -152,7 +152,7 @@ async fn with_servers_a_dead_host_sends_one_mail_and_one_when_it_is_back() -> Re
 
     cluster.node(lost).power_on()?;
     let all = mails(2).await?;
-    ensure!(all == [opening, format!("[demo] over: node{lost} was down")], "{all:?}");
+    ensure!(all == [opening, format!("[demo] over: node{lost} was lost")], "{all:?}");
     wait_for("the receipt", SOON, async || {
         Ok((target(&cluster, "mail").await?["pending"] == 0).then_some(()))
     })

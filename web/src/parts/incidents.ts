@@ -12,7 +12,7 @@ function when(atMs: number): string {
   return (isToday ? clock(atMs) : dateTime(atMs)).slice(0, -3);
 }
 
-/** `n2 is down since 03:12`, or `n2 was down (03:12 to 03:40)`. */
+/** `n2 is down since 03:12`, or `n2 was lost (03:12 to 03:40)`. */
 export function incidentTitle({ title, began_ms, ended_ms }: Incident): string {
   return ended_ms ? `${title} (${when(began_ms)} to ${when(ended_ms)})` : `${title} since ${when(began_ms)}`;
 }

@@ -31,6 +31,10 @@ impl State {
         let id = known.unwrap_or_else(|| {
             self.open_incident(at, self.node_name(node), Some(node), controller)
         });
+        // A further loss is news, also to those who know of the incident.
+        for target in self.notifications.targets.values_mut() {
+            target.delivery.told.remove(&id);
+        }
         let Some(incident) = self.incident_mut(id) else { return };
         incident.cause = loss.cause;
         incident.last_contact = loss.last_contact;
@@ -164,8 +168,10 @@ impl State {
 
     fn is_over(&self, incident: &Incident) -> bool {
         let is_missed = self.lacks_node(incident) || self.lacks_controller(incident);
-        let is_expected = || incident.node.is_some_and(|node| self.is_expected_down(node));
-        incident.waiting().next().is_none() && (!is_missed || is_expected())
+        // An operator accepts that a host stays down by draining its node.
+        let node = incident.node.and_then(|id| self.nodes.get(&id));
+        let is_accepted = node.is_some_and(|node| node.cordoned && !node.is_online());
+        incident.waiting().next().is_none() && (!is_missed || is_accepted)
     }
 
     /// The new record of a waiting VM, if it has got a fence proof or its fate is decided.

@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bellwether_types::{Epoch, FenceProof, NodeId, TaskId, VmId};
 
 use crate::access::auth::Shared;
-use crate::members::voters::controller_on;
+use crate::members::voters::{Quorum, controller_on};
 use crate::readiness::Protection;
 use crate::state::State;
 use crate::tasks::task::LogLine;
@@ -134,6 +134,12 @@ impl Incident {
         self.ended_at.is_none()
     }
 
+    /// The last contact before its first loss, or else that loss's detection.
+    pub fn began_at(&self) -> u64 {
+        let contacts = self.vms.values().filter_map(|vm| vm.last_contact).chain(self.last_contact);
+        contacts.chain(self.log.first().map(|line| line.at)).fold(self.detected_at, u64::min)
+    }
+
     pub fn waiting(&self) -> impl Iterator<Item = &AffectedVm> {
         self.vms.values().filter(|vm| vm.fate == Fate::Waiting)
     }
@@ -209,7 +215,13 @@ impl State {
         if self.readiness.announced.contains(&(vm, protection)) {
             return self.incidents.open().find(|it| it.exposed.contains(&(vm, protection)));
         }
-        self.incidents.awaiting(vm).or_else(|| self.incidents.open().last())
+        let lost =
+            self.controllers.keys().filter(|id| self.notifications.lost_controllers.contains(id));
+        let voters = self.controllers.len();
+        let is_fragile = !Quorum { left: voters - lost.count(), voters }.survives_a_loss();
+        let weakens =
+            |it: &&Incident| self.lacks_node(it) || (is_fragile && self.lacks_controller(it));
+        self.incidents.awaiting(vm).or_else(|| self.incidents.open().filter(weakens).last())
     }
 
     /// The incident of a host that serves managed Ceph.

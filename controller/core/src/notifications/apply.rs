@@ -103,10 +103,10 @@ impl State {
     /// Removes the oldest event from the log, and counts it as dropped for each target that had not received it yet.
     pub(crate) fn drop_oldest_event(&mut self) {
         let Some(event) = self.events.pop_front() else { return };
-        let is_missed = |it: &Target| event.seq > it.delivery.cursor && it.wants(self, &event);
-        let missed = Vec::from_iter(self.notifications.targets.values().map(is_missed));
-        for (target, is_missed) in self.notifications.targets.values_mut().zip(missed) {
-            target.delivery.dropped += u64::from(is_missed);
+        for Target { settings, delivery } in self.notifications.targets.values_mut() {
+            if event.seq > delivery.cursor && settings.filter.matches(&event) {
+                delivery.dropped += 1;
+            }
         }
     }
 }

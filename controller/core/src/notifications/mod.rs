@@ -166,11 +166,7 @@ impl Target {
     /// The events that are still to be delivered to this target, the oldest first.
     pub fn waiting<'a>(&'a self, state: &'a State) -> impl Iterator<Item = &'a Event> {
         let first = state.events.partition_point(|event| event.seq <= self.delivery.cursor);
-        state.events.range(first..).filter(move |event| self.wants(state, event))
-    }
-
-    fn wants(&self, state: &State, event: &Event) -> bool {
-        self.settings.filter.matches(event) && !self.defers(state, event)
+        state.events.range(first..).filter(move |event| self.settings.filter.matches(event))
     }
 }
 

@@ -6,7 +6,7 @@ use bellwether_types::{NodeId, RestartPolicy, VmId};
 use super::model::Model;
 use crate::command::Change;
 use crate::incidents::{ENDED_MAX, Fate, Incident, IncidentCause};
-use crate::notifications::mail::SETTLE_MS;
+use crate::notifications::mail::{AFTERMATH_MS, SETTLE_MS};
 use crate::notifications::{
     Channel, Delivery, EventFilter, MailSettings, NotificationChange, Target, TargetSettings,
 };
@@ -206,8 +206,30 @@ fn only_ended_incidents_are_forgotten() {
 }
 
 #[test]
-fn a_mail_waits_for_the_consequences_and_only_late_warnings_get_another() {
-    let (mut model, [web, db]) = cluster();
+fn a_mail_waits_for_the_consequences_and_later_ones_wait_for_the_end() {
+    let (mut model, [web, _]) = cluster();
+    let mut target = mail_target();
+    model.power_off(HOST);
+    model.settle(40);
+    assert!(target.holds_mail(&model.state, model.now));
+    assert!(!target.holds_mail(&model.state, model.now + SETTLE_MS));
+
+    target.delivery =
+        Delivery { cursor: model.state.next_event - 1, told: [1].into(), ..Delivery::default() };
+    announce(&mut model, web);
+    assert!(!target.is_due(&model.state, model.now));
+    assert!(
+        target.is_due(&model.state, model.now + AFTERMATH_MS),
+        "a warning must not wait for a repair"
+    );
+
+    model.power_on(HOST);
+    model.settle(4);
+    assert!(target.is_due(&model.state, model.now));
+    assert_eq!(target.ended(&model.state).count(), 1);
+}
+
+fn mail_target() -> Target {
     let filter = EventFilter {
         level: Level::Warn,
         nodes: vec![],
@@ -221,22 +243,29 @@ fn a_mail_waits_for_the_consequences_and_only_late_warnings_get_another() {
         ca_pem: String::new(),
         filter,
     };
-    let mut target = Target { settings, delivery: Delivery::default() };
-    model.power_off(HOST);
-    model.settle(40);
-    assert!(target.holds_mail(&model.state, model.now));
-    assert!(!target.holds_mail(&model.state, model.now + SETTLE_MS));
+    Target { settings, delivery: Delivery::default() }
+}
 
-    target.delivery =
+#[test]
+fn the_death_of_a_host_is_mailed_although_the_loss_of_its_controller_was() {
+    let (mut model, _) = cluster();
+    note_controller(&mut model, false);
+    let delivery =
         Delivery { cursor: model.state.next_event - 1, told: [1].into(), ..Delivery::default() };
-    announce(&mut model, web);
-    assert_eq!(target.waiting(&model.state).count(), 0);
-    model.now += 600_000;
-    announce(&mut model, db);
-    assert_eq!(Vec::from_iter(target.waiting(&model.state).map(|it| it.vm_id)), [Some(db)]);
+    model.state.notifications.targets.insert("ops".into(), Target { delivery, ..mail_target() });
+    let began_at = model.now;
+    model.settle(8);
+    model.power_off(HOST);
+    model.settle(20);
+    assert!(model.state.notifications.targets["ops"].is_due(&model.state, model.now));
+    assert_eq!(only(&model).began_at(), began_at);
+}
 
-    assert_eq!(target.ended(&model.state).count(), 0);
-    model.power_on(HOST);
-    model.settle(4);
-    assert_eq!(target.ended(&model.state).count(), 1);
+#[test]
+fn a_drain_does_not_end_the_incident_of_a_controller() {
+    let (mut model, _) = cluster();
+    note_controller(&mut model, false);
+    model.apply(Change::Cordon { node: HOST, cordoned: true });
+    model.settle(40);
+    assert!(model.state.load_of(HOST) == 0 && only(&model).is_open());
 }

@@ -122,6 +122,13 @@ fn node(state: &State, node: &Node) -> Option<Attention> {
             "has joined, but its agent has not registered".to_owned(),
             "Start the bellwether-agent service on it.".to_owned(),
         ),
+        Liveness::Unknown { .. } if state.awaits_confirmation(node.id) => (
+            Error,
+            "confirm-down",
+            "is unreachable, and its VMs wait for a fence proof".into(),
+            "Bring it back. Or, if you know that it is off, run `bell node confirm-down NODE`."
+                .into(),
+        ),
         Liveness::Unknown { .. }
             if vms == 0 && (state.is_shut_down() || state.is_leaving(node.id)) =>
         {
@@ -138,13 +145,6 @@ fn node(state: &State, node: &Node) -> Option<Attention> {
             "",
             "is down for maintenance".into(),
             "When it is back, run `bell node resume NODE`.".into(),
-        ),
-        Liveness::Unknown { .. } if state.awaits_confirmation(node.id) => (
-            Error,
-            "confirm-down",
-            "is unreachable, and its VMs wait for a fence proof".into(),
-            "Bring it back. Or, if you know that it is off, run `bell node confirm-down NODE`."
-                .into(),
         ),
         Liveness::Unknown { .. } => (
             Error,

@@ -52,7 +52,7 @@ export function IncidentPage({ id }: { id: number }) {
             {incident.vms.length > 0 && <Machines vms={incident.vms} />}
             <Card title="Timeline" description="Each bar is the time since the line above.">
               <Moments
-                firstMs={incident.began_ms}
+                firstMs={incident.timeline[0]?.at_ms ?? 0}
                 all={incident.timeline.map(({ at_ms, kind, text }) => ({ at_ms, text, ...MARKS[kind] }))}
               />
             </Card>

@@ -18,7 +18,7 @@ const TONES: Record<string, Tone> = {
 };
 
 export function State({ replication: { state, failover_readiness: readiness } }: { replication: Replication }) {
-  if (TONES[state] === 'ok' && readiness === 'not_ready') return <Badge tone="error">Cannot fail over</Badge>;
+  if (TONES[state] === 'ok' && readiness === 'not_ready') return <Badge tone="error">Would not fail over</Badge>;
   return <Badge tone={TONES[state] ?? 'busy'}>{sentence(state.replace('-', ' '))}</Badge>;
 }
 

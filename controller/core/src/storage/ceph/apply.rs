@@ -33,7 +33,11 @@ impl State {
                 ceph.hosts = hosts;
                 ceph.health = health;
                 if let Some((level, text)) = event {
-                    let incident = self.incident_behind_ceph().map(|it| it.id);
+                    // An outage must not hide behind the loss of a host.
+                    let incident = self
+                        .incident_behind_ceph()
+                        .filter(|_| level != Level::Error)
+                        .map(|it| it.id);
                     self.event(at, level, EventSubject::incident(incident), text);
                 }
                 true
