@@ -18,7 +18,7 @@ fn vm(number: u128, name: &str, pool: &str, node: &str) -> (VmId, AffectedVm) {
         proof: Some(FenceProof::Storage { holder: NodeId(1), epoch: Epoch(2) }),
         proven_at: 4_000,
         fate: Fate::Recovered,
-        settled_at: 4_200,
+        settled_at: 5_200,
         node: node.into(),
     };
     (id, vm)

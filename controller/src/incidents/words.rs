@@ -119,11 +119,11 @@ pub fn risk(seen: &Seen<'_>, voters: &Voters) -> Option<String> {
     Some(format!("Until it returns, another failure would {outcome}."))
 }
 
-/// A downtime, rounded up.
+/// A downtime, in whole units.
 pub fn duration(ms: u64) -> String {
-    match ms.div_ceil(1_000) {
+    match (ms.saturating_add(500) / 1_000).max(1) {
         s @ 0..120 => format!("{s} s"),
-        s @ 120..7_200 => format!("{} min", s.div_ceil(60)),
-        s => format!("{} h", s.div_ceil(3_600)),
+        s @ 120..7_200 => format!("{} min", (s + 30) / 60),
+        s => format!("{} h", (s + 1_800) / 3_600),
     }
 }

@@ -1,5 +1,5 @@
 import type { Schema } from '../api/types';
-import { clock, dateTime, quoted } from '../format';
+import { clock, dateTime, duration, quoted } from '../format';
 import { now } from '../state/live';
 import type { Tone } from '../ui';
 import { levelTone } from './states';
@@ -12,9 +12,10 @@ function when(atMs: number): string {
   return (isToday ? clock(atMs) : dateTime(atMs)).slice(0, -3);
 }
 
-/** `n2 is down since 03:12`, or `n2 was lost (03:12 to 03:40)`. */
+/** `n2 is down since 03:12`, or `n2 was lost (03:12, for 28 min)`. */
 export function incidentTitle({ title, began_ms, ended_ms }: Incident): string {
-  return ended_ms ? `${title} (${when(began_ms)} to ${when(ended_ms)})` : `${title} since ${when(began_ms)}`;
+  if (!ended_ms) return `${title} since ${when(began_ms)}`;
+  return `${title} (${when(began_ms)}, for ${duration(Math.max(1, Math.round((ended_ms - began_ms) / 1000)) * 1000)})`;
 }
 
 export function incidentText({ text }: Incident): string {

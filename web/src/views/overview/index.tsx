@@ -50,7 +50,7 @@ function verdict(summary: Summary): [Tone, IconName, string, string] {
   const lagging = summary.vms_replicated - summary.vms_within_rpo;
   const detail =
     (exposed > 0
-      ? `${plural(exposed, 'VM')} would not fail over if ${isHit ? 'another' : 'a'} host failed. `
+      ? `${plural(exposed, 'VM is', 'VMs are')} not ready for the failure of ${isHit ? 'another' : 'a'} host. `
       : vms_wanted > 0
         ? 'Every running VM would restart on another node if its own failed. '
         : '') +
