@@ -24,6 +24,8 @@ const WEBHOOK_PORT: u16 = 8443;
 /// A port at which connections are never answered.
 const SILENT_PORT: u16 = 8444;
 const MAIL_PORT: u16 = 2525;
+/// A test's cluster warns of this if the disk of this machine is nearly full.
+const LOW_SPACE: &str = "is nearly full";
 /// The longest time for which the first mail of an incident is held back.
 const SETTLE: Duration = Duration::from_secs(60);
 
@@ -119,10 +121,12 @@ async fn with_servers_a_dead_host_sends_one_mail_and_one_when_it_is_back() -> Re
     let log = cluster.root().join("mail.log");
     let mails = async |count: usize| {
         let subjects = async || {
-            let log = std::fs::read_to_string(&log)?;
-            let all = Vec::from_iter(
-                log.lines().filter_map(|it| it.strip_prefix("Subject: ")).map(str::to_owned),
-            );
+            let mut log = std::fs::read_to_string(&log)?;
+            if log.contains(LOW_SPACE) {
+                log = log.replace(" (and 1 more)", "");
+            }
+            let all = log.lines().filter_map(|it| it.strip_prefix("Subject: "));
+            let all = Vec::from_iter(all.filter(|it| !it.contains(LOW_SPACE)).map(str::to_owned));
             Ok(Some(all).filter(|all| all.len() >= count))
         };
         wait_for("a mail", SOON + SETTLE, subjects).await
@@ -140,7 +144,8 @@ async fn with_servers_a_dead_host_sends_one_mail_and_one_when_it_is_back() -> Re
     ] {
         receiver.gets("/chat", text).await?;
     }
-    let events = receiver.events("/chat");
+    let mut events = receiver.events("/chat");
+    events.retain(|it| !it["text"].to_string().contains(LOW_SPACE));
     ensure!(events.iter().all(|it| it["incident"]["id"] == 1), "{events:?}");
     let status = cluster.bell().text(&["status"]).await?;
     let sentences = [

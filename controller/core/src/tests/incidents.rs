@@ -22,6 +22,8 @@ const HOST: NodeId = NodeId(1);
 fn cluster() -> (Model, [VmId; 2]) {
     let mut model = Model::new(3);
     model.state.version = version::INCIDENTS;
+    // With the address of all nodes, the controller would count as being on the host of each.
+    model.state.controllers.get_mut(&1).unwrap().address = "b".into();
     let vms = ["web", "db"].map(|name| model.create(name));
     for vm in vms {
         let request = TaskRequest { vm, kind: TaskKind::Start, node: Some(HOST), by: "ann".into() };

@@ -86,7 +86,7 @@ impl Mark {
     /// The mark of a migration or failover that has succeeded. A false alarm has no destination, and so no mark.
     pub fn of(task: &Task) -> Option<Self> {
         let kind = MarkKind::ALL.into_iter().find(|kind| kind.task_kind() == task.kind)?;
-        if task.outcome != Some(Ok(())) {
+        if task.outcome != Some(Ok(())) || !task.warning.is_empty() {
             return None;
         }
         let (source, destination) = (task.source?, task.destination?);
