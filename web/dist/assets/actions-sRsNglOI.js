@@ -1,1 +1,0 @@
-export{t as BackUp,n as CopyBackups,r as RepositoryField,i as Restore,a as TestRestore,o as backupWork,s as consistency,c as verify}from"./actions-DI7hKwrF.js";

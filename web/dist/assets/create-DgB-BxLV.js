@@ -1,0 +1,1 @@
+export{j as Create}from"./app-C8Iq4Tzg.js";

@@ -1,0 +1,1 @@
+export{t as AddGrant}from"./grants-Bs7d9QtH.js";

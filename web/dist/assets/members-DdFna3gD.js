@@ -1,1 +1,0 @@
-export{n as controllerRemoval}from"./members-U1see4_n.js";
