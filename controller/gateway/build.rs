@@ -1,6 +1,7 @@
 //! Embeds the built web console, with a plain and a compressed copy of each file. If `web/dist` is missing, the
 //! controller has no web console. Also lists the pages of the manual.
 
+use std::collections::BTreeSet;
 use std::error::Error;
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -17,15 +18,27 @@ fn main() -> Result<(), Box<dyn Error>> {
     list_manual(&root.join("docs"), &out)
 }
 
-/// Writes a macro that embeds the summary and the pages that it links to. Only the crate that uses the macro is
-/// compiled again when a page changes.
+/// Writes a macro that embeds the summary, the pages that it links to, and their images. Only the crate that uses the
+/// macro is compiled again when a page changes.
 fn list_manual(docs: &Path, out: &Path) -> Result<(), Box<dyn Error>> {
     let summary = std::fs::read_to_string(docs.join("SUMMARY.md"))?;
     let links = summary.split("](").skip(1).filter_map(|rest| rest.split_once(".md)"));
-    let mut table = String::new();
+    let mut files = BTreeSet::new();
     for page in links.map(|(page, _)| page).chain(["SUMMARY"]) {
-        let file = docs.join(format!("{page}.md"));
-        table += &format!("({page:?}, include_str!({file:?})),\n");
+        let page = PathBuf::from(format!("{page}.md"));
+        for image in std::fs::read_to_string(docs.join(&page))?.split("](").skip(1) {
+            let image = image.split(')').next().filter(|target| target.ends_with(".png"));
+            files.extend(image.map(|image| page.with_file_name(image)));
+        }
+        files.insert(page);
+    }
+    let mut table = String::new();
+    for name in files {
+        let file = docs.join(&name);
+        if name.extension().is_some_and(|extension| extension == "png") {
+            println!("cargo::rerun-if-changed={}", file.display());
+        }
+        table += &format!("({name:?}, include_bytes!({file:?})),\n");
     }
     let code = format!(
         "/// Embeds the pages of the manual, for [`install_manual`].\n\

@@ -122,6 +122,8 @@ export function fillInForms(page: Page): void {
   step('the controller serves the manual, with its anchors and its style', async () => {
     const back = page.url();
     await page.goto('/manual/howto/console');
+    const widths = await page.locator('img').evaluateAll((all: HTMLImageElement[]) => all.map((it) => it.naturalWidth));
+    assert(widths.length > 0 && !widths.includes(0), 'an image is not served');
     await page.getByRole('navigation').getByRole('link', { name: 'Delegate VMs with pools' }).click();
     await page.getByRole('main').getByRole('link', { name: 'backup policies' }).first().click();
     await page.locator('h2#test-restores').waitFor();

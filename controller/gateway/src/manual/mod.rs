@@ -24,8 +24,8 @@ const STYLE: &str =
 const POLICY: &str = "default-src 'none'; style-src 'self'; img-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 const MISSING: &str = "# Page not found\n\nThe manual of this release has no such page. Choose one from the contents.";
 
-/// The Markdown of each page, by its path below `docs/` without `.md`.
-type Pages = &'static [(&'static str, &'static str)];
+/// The Markdown files and their images, by their paths below `docs/`.
+type Pages = &'static [(&'static str, &'static [u8])];
 
 static PAGES: OnceLock<Pages> = OnceLock::new();
 
@@ -34,9 +34,13 @@ pub fn install_manual(pages: Pages) {
     PAGES.get_or_init(|| pages);
 }
 
-fn find(name: &str) -> Option<&'static str> {
-    let (_, text) = PAGES.get()?.iter().find(|(known, _)| *known == name)?;
-    Some(text)
+fn file(path: &str) -> Option<&'static [u8]> {
+    let (_, contents) = PAGES.get()?.iter().find(|(known, _)| *known == path)?;
+    Some(contents)
+}
+
+fn find(page: &str) -> Option<&'static str> {
+    str::from_utf8(file(&format!("{page}.md"))?).ok()
 }
 
 pub async fn answer(head: &Head) -> Result<Response<Body>, ApiError> {
@@ -46,6 +50,11 @@ pub async fn answer(head: &Head) -> Result<Response<Body>, ApiError> {
         Some(STYLE_NAME) => return cached(head, "text/css; charset=utf-8", STYLE.into()).await,
         Some(name) => name,
     };
+    if name.ends_with(".png")
+        && let Some(image) = file(name)
+    {
+        return cached(head, "image/png", image.into()).await;
+    }
     let unbuilt =
         "this controller was built without the manual; read it in /usr/share/doc/bellwether";
     let summary = find("SUMMARY").ok_or_else(|| ApiError::new(ErrorCode::NotFound, unbuilt))?;

@@ -6,12 +6,16 @@ use super::*;
 /// Reads the pages instead of embedding them, so that an edit of one does not rebuild these tests.
 fn with_manual() -> Fixture {
     let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs");
-    let read =
-        |name: &str| &*std::fs::read_to_string(docs.join(format!("{name}.md"))).unwrap().leak();
-    let links = read("SUMMARY").split("](").filter_map(|rest| Some(rest.split_once(".md)")?.0));
-    crate::install_manual(
-        Vec::from_iter(links.chain(["SUMMARY"]).map(|name| (name, read(name)))).leak(),
-    );
+    let mut files = Vec::new();
+    for section in ["", "tutorial/", "howto/", "reference/", "explanation/"] {
+        for entry in std::fs::read_dir(docs.join(section)).unwrap().map(Result::unwrap) {
+            if entry.path().is_file() {
+                let name = format!("{section}{}", entry.file_name().display());
+                files.push((&*name.leak(), &*std::fs::read(entry.path()).unwrap().leak()));
+            }
+        }
+    }
+    crate::install_manual(files.leak());
     fixture(done)
 }
 
@@ -72,6 +76,8 @@ async fn the_manual_is_revalidated_allows_no_script_and_has_only_its_own_pages()
     let again =
         it.send("GET /manual/howto/backup", &[("if-none-match", page.header("etag"))]).await;
     assert_eq!(again.status, 304);
+    let image = it.send("GET /manual/howto/console.png", &[]).await;
+    assert!(image.header("content-type") == "image/png" && image.body.starts_with(b"\x89PNG"));
     for path in ["dev/protocols", "howto/backup.md", "../Cargo.toml", "howto/"] {
         let missing = it.send(&format!("GET /manual/{path}"), &[]).await;
         assert_eq!(
