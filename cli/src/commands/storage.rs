@@ -142,7 +142,7 @@ fn show(session: &Session<'_>, storage: &v1::Storage) -> Result<(), Failure> {
 }
 
 fn full_in(storage: &v1::Storage) -> Option<String> {
-    Some(coarse(storage.full_in_s?.saturating_mul(1000)))
+    Some(coarse(storage.full_in_s?.max(1).saturating_mul(1000)))
 }
 
 fn growth(storage: &v1::Storage) -> String {

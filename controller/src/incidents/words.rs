@@ -78,7 +78,14 @@ pub fn fates(seen: &Seen<'_>) -> Vec<String> {
 }
 
 fn recovery(seen: &Seen<'_>, vms: &[&AffectedVm]) -> String {
-    let mut text = match (seen.incident.is_open(), vms.len()) {
+    // A VM may have been paused, stopped or migrated since.
+    let has_changed = |known: &&AffectedVm| {
+        seen.state.vms.get(&known.id).is_some_and(|vm| {
+            let node = vm.runs_on().map(|id| seen.state.node_name(id));
+            vm.paused || vm.pending.is_some() || node.as_ref() != Some(&known.node)
+        })
+    };
+    let mut text = match (seen.incident.is_open() && !vms.iter().any(has_changed), vms.len()) {
         (false, _) => "ran again".to_owned(),
         (true, 1) => "runs again".to_owned(),
         (true, _) => "run again".to_owned(),

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bellwether_core::command::Change;
+use bellwether_core::incidents::CONTROLLER_LOST_MS;
 use bellwether_core::members::voters::controller_on;
 use bellwether_core::notifications::NotificationChange;
 use bellwether_core::{Node, version};
@@ -12,9 +13,7 @@ use tokio::time::{Instant, sleep};
 use crate::base::controller::Controller;
 
 const INTERVAL: Duration = Duration::from_secs(1);
-/// How long a controller must be unreachable before an event reports that. It is longer than a controller's restart
-/// takes.
-const LOST_AFTER: Duration = Duration::from_secs(10);
+const LOST_AFTER: Duration = Duration::from_millis(CONTROLLER_LOST_MS);
 
 pub async fn watch(controller: Arc<Controller>) {
     let leading_since = Instant::now();

@@ -79,7 +79,11 @@ pub async fn checked_storage(
         total_bytes: space.total_bytes,
         free_bytes: space.free_bytes,
         provisioned_bytes: volumes.map(|volume| volume.bytes).sum(),
-        low_on_space: is_low(false, space.free_bytes, space.total_bytes),
+        low_on_space: is_low(
+            state.catalog.low_on_space.contains(name),
+            space.free_bytes,
+            space.total_bytes,
+        ),
         checks: checks.collect(),
         encrypt: state.catalog.encrypting.contains(name),
         growth_bytes_per_day: None,

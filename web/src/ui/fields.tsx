@@ -49,14 +49,18 @@ export function useSubmit(run: () => Promise<unknown>) {
 /** The error of the surrounding form, and the ID of the element that shows it. */
 export const FormError = createContext<{ error?: ApiError; id?: string }>({});
 
-/** The attributes of a control that the form's error blames, and a handler that ends that when the user edits it. */
+/** The attributes of a control that the form's error blames, and handlers that end that when the user edits it. */
 function useBlame(field: string | undefined) {
   const { error, id } = useContext(FormError);
   const [answered, setAnswered] = useState<ApiError>();
   const isBlamed = !!field && error !== answered && error?.field.split('.').includes(field);
   return {
     blame: isBlamed ? { 'aria-invalid': true, 'aria-describedby': id } : undefined,
-    onInput: () => setAnswered(error),
+    edits: {
+      // A checkbox or a list reports its value only with `change`. Rendering before that would undo the choice.
+      onInput: ({ target }: Event) => (target as Element).matches('select, [type=checkbox]') || setAnswered(error),
+      onChange: () => setAnswered(error),
+    },
   };
 }
 
@@ -75,9 +79,9 @@ export function Field(props: {
 }) {
   const id = useId();
   const hintId = props.hint ? `${id}-hint` : undefined;
-  const { blame, onInput } = useBlame(props.field);
+  const { blame, edits } = useBlame(props.field);
   return (
-    <div class="field" onInput={onInput}>
+    <div class="field" {...edits}>
       <label for={id}>{props.label}</label>
       {props.children({ id, 'aria-describedby': hintId, ...blame })}
       {props.hint && <small id={hintId}>{props.hint}</small>}
@@ -206,9 +210,9 @@ export function SelectField<Value extends string>({
 }
 
 export function Checkbox({ label, hint, field, value, onChange, ...input }: FieldProps<boolean>) {
-  const { blame, onInput } = useBlame(field);
+  const { blame, edits } = useBlame(field);
   return (
-    <label class="checkbox" onInput={onInput}>
+    <label class="checkbox" {...edits}>
       <input
         type="checkbox"
         {...blame}
@@ -233,9 +237,9 @@ export function CheckList({
   value,
   onChange,
 }: FieldProps<string[]> & { options: readonly Option[] }) {
-  const { blame, onInput } = useBlame(field);
+  const { blame, edits } = useBlame(field);
   return (
-    <fieldset class="field" tabIndex={blame && -1} {...blame} onInput={onInput}>
+    <fieldset class="field" tabIndex={blame && -1} {...blame} {...edits}>
       <legend>{label}</legend>
       <div class="check-list">
         {options.map(pair).map(([option, text]) => (

@@ -2,7 +2,9 @@
 
 use bellwether_types::{NodeId, TaskId, VmId};
 
-use super::{AffectedVm, ENDED_MAX, ENDED_VMS_MAX, Fate, Incident, IncidentCause};
+use super::{
+    AffectedVm, CONTROLLER_LOST_MS, ENDED_MAX, ENDED_VMS_MAX, Fate, Incident, IncidentCause,
+};
 use crate::apply::EventSubject;
 use crate::members::voters::controller_on;
 use crate::readiness::Protection;
@@ -88,7 +90,7 @@ impl State {
             node,
             controller,
             cause: IncidentCause::Controller,
-            last_contact: None,
+            last_contact: Some(at.saturating_sub(CONTROLLER_LOST_MS)),
             detected_at: at,
             ended_at: None,
             vms: Default::default(),

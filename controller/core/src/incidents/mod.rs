@@ -23,6 +23,8 @@ use crate::tasks::task::LogLine;
 
 pub(crate) use apply::Loss;
 
+/// How long a controller must be silent before it counts as lost. It is longer than a controller's restart takes.
+pub const CONTROLLER_LOST_MS: u64 = 10_000;
 /// How many ended incidents are kept.
 pub const ENDED_MAX: usize = 100;
 /// How many VMs the ended incidents may list together. The newest one is kept even if it has more.

@@ -7,7 +7,8 @@ use bellwether_types::{MemberRole, NodeId, VmId, VmRules};
 
 use super::reverts::{mark_partly_reverted, unmark_partly_reverted};
 use super::{
-    KEY_BYTES, MEMBER_MARGIN, NETWORK_MARGIN, ReconstructedVm, RecoveryChange, TASK_MARGIN,
+    EVENT_MARGIN, INCIDENT_MARGIN, KEY_BYTES, MEMBER_MARGIN, NETWORK_MARGIN, ReconstructedVm,
+    RecoveryChange, TASK_MARGIN,
 };
 use crate::apply::{Applied, EventSubject};
 use crate::command::{Outcome, Registration, Rejection};
@@ -36,6 +37,11 @@ impl State {
         self.version = self.version.max(crate::version::MAINTENANCE);
         self.next_member = self.restored_member_id() + 1;
         self.next_task += TASK_MARGIN;
+        // The receivers of webhooks drop an event whose number they have seen.
+        self.next_event += EVENT_MARGIN;
+        if self.version >= crate::version::INCIDENTS {
+            self.incidents.last_id += INCIDENT_MARGIN;
+        }
         self.catalog.last_network += NETWORK_MARGIN;
         // Mark every other controller ID below `next_member` as removed: any of them may belong to a controller that
         // joined in the lost part of the log.

@@ -45,9 +45,11 @@ pub use survey::{
 /// trace. A failover that keeps retrying uses about one epoch per second. The margin cannot be much larger, because a
 /// LUN reservation has only 32 bits for the epoch.
 pub const EPOCH_MARGIN: u64 = 1_000_000;
-/// How far a recovery advances the counters of tasks, members and networks, to skip numbers that the lost controllers
-/// may have issued.
+/// How far a recovery advances the counters of tasks, events, incidents, members and networks, to skip numbers that the
+/// lost controllers may have issued.
 pub const TASK_MARGIN: u64 = 1_000_000;
+pub const EVENT_MARGIN: u64 = 1_000_000;
+pub const INCIDENT_MARGIN: u64 = 10_000;
 pub const MEMBER_MARGIN: u64 = 1_000;
 pub const NETWORK_MARGIN: u32 = 100;
 /// The length of a recovery key.

@@ -271,3 +271,16 @@ fn a_drain_does_not_end_the_incident_of_a_controller() {
     model.settle(40);
     assert!(model.state.load_of(HOST) == 0 && only(&model).is_open());
 }
+
+#[test]
+fn a_recovery_reuses_no_number_of_an_event_or_an_incident() {
+    let (mut model, _) = cluster();
+    let mut older = model.state.clone();
+    model.power_off(HOST);
+    model.settle(40);
+    let sole = crate::Member { id: older.restored_member_id(), ..older.controllers[&1].clone() };
+    older.begin_recovery(model.now, sole, 9);
+    let announcement = older.events.iter().find(|it| it.text.contains("is recovering")).unwrap();
+    assert!(announcement.seq >= model.state.next_event);
+    assert!(older.incidents.last_id >= only(&model).id);
+}
