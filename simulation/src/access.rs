@@ -115,7 +115,7 @@ fn notify(state: &State, rng: &mut Rng) -> (&'static str, Change) {
                 name,
                 cursor,
                 dropped: 0,
-                told: [].into(),
+                reported: [].into(),
             }),
         );
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use bellwether_core::incidents::{Fate, Incident};
+use bellwether_core::incidents::{Incident, VmOutcome};
 use bellwether_core::{Place, State};
 
 use crate::raft::Applied;
@@ -26,7 +26,7 @@ pub fn check(world: &World, applied: &Applied<'_>) {
         }
         world.hit(GROUP, incident.cause.as_str());
         for vm in incident.vms.values() {
-            world.hit(GROUP, vm.fate.as_str());
+            world.hit(GROUP, vm.outcome.as_str());
         }
     }
 }
@@ -34,11 +34,13 @@ pub fn check(world: &World, applied: &Applied<'_>) {
 fn untruth(state: &State, incident: &Incident) -> Option<String> {
     for known in incident.vms.values() {
         let Some(vm) = state.vms.get(&known.id) else { continue };
-        let holds = match (known.fate, &vm.place) {
+        let holds = match (known.outcome, &vm.place) {
             // The epoch of the lost runner is over.
-            (Fate::Recovered, Place::Runner(it) | Place::Revoked(it)) => it.epoch > known.epoch,
+            (VmOutcome::Recovered, Place::Runner(it) | Place::Revoked(it)) => {
+                it.epoch > known.epoch
+            }
             // Nothing has replaced a runner that waits under its old epoch.
-            (Fate::Waiting, Place::Runner(it)) if it.epoch == known.epoch => {
+            (VmOutcome::Waiting, Place::Runner(it)) if it.epoch == known.epoch => {
                 Some(it.node) == incident.node
             }
             _ => true,
@@ -47,7 +49,7 @@ fn untruth(state: &State, incident: &Incident) -> Option<String> {
             return Some(format!(
                 "calls VM {} {}, but it is {:?}",
                 known.name,
-                known.fate.as_str(),
+                known.outcome.as_str(),
                 vm.place
             ));
         }

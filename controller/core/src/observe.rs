@@ -171,7 +171,7 @@ impl Observed {
         if let Some(report) = self.nodes.get(&node) {
             return Some(report.received_at);
         }
-        let earlier = self.last_earlier_grant.filter(|_| self.has_predecessor);
+        let earlier = if self.has_predecessor { self.last_earlier_grant } else { None };
         earlier.max(self.early_renewals.get(&node).copied())
     }
 

@@ -218,7 +218,9 @@ impl Change {
                 ShutdownChange::Stop { auto_start: true, .. } | ShutdownChange::AutoStart { .. },
             ) => AUTO_START,
             Self::NodeUnknown { last_contact: Some(_), .. } => INCIDENTS,
-            Self::Notification(NotificationChange::Delivered { told, .. }) if !told.is_empty() => {
+            Self::Notification(NotificationChange::Delivered { reported, .. })
+                if !reported.is_empty() =>
+            {
                 INCIDENTS
             }
             Self::RedeemTokenWithKey(_) => REPEATABLE_JOINS,

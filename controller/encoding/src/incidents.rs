@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bellwether_core::access::auth::Shared;
-use bellwether_core::incidents::{AffectedVm, Fate, Incident, IncidentCause, Incidents};
+use bellwether_core::incidents::{AffectedVm, Incident, IncidentCause, Incidents, VmOutcome};
 use bellwether_types::VmId;
 
 use crate::state::by_id;
@@ -14,9 +14,9 @@ enumeration!(IncidentCause { Unreachable, Reboot, Storage, Controller });
 message!(Incident => Incident {
     id, host, node, controller, cause, last_contact, detected_at, ended_at, vms, log, exposed,
 });
-enumeration!(Fate { Waiting, Recovered, Stayed, Stopped });
+enumeration!(VmOutcome { Waiting, Recovered, Stayed, Stopped });
 message!(AffectedVm => AffectedVm {
-    id, name, pool, epoch, last_contact, task, proof, proven_at, fate, settled_at, node,
+    id, name, pool, epoch, last_contact, task, proof, proven_at, outcome, settled_at, node,
 });
 
 impl Convert<pb::Incident> for Shared<Incident> {

@@ -14,11 +14,11 @@ oneof!(Channel => NotificationChannel in notification_channel { Webhook(settings
 message!(WebhookSettings => WebhookSettings { url, secret, headers });
 message!(MailSettings => MailSettings { server, insecure, user, password, from, to });
 message!(EventFilter => EventFilter { level, nodes, vms, pools, text, vm_ids });
-message!(Delivery => Delivery { cursor, dropped, dropped_reported, sent_at, error, warned_at, told });
+message!(Delivery => Delivery { cursor, dropped, dropped_reported, sent_at, error, warned_at, reported });
 oneof!(NotificationChange => NotificationChange in notification_change {
     Set { name, settings },
     Delete { name },
-    Delivered { name, cursor, dropped, told },
+    Delivered { name, cursor, dropped, reported },
     Failed { name, error },
     NoteController { id, is_reachable },
     WarnOfCertificate { text },
@@ -43,7 +43,7 @@ mod tests {
             cursor: 7,
             dropped: 2,
             warned_at: Some(0),
-            told: [3].into(),
+            reported: [3].into(),
             ..Delivery::default()
         };
         let all = Notifications {

@@ -46,7 +46,7 @@ impl Notice {
     pub(crate) fn subject(&self) -> String {
         let has_other_error = self.events.iter().any(|it| it.incident == 0 && it.level == "error");
         let incident = self.incidents.iter().find(|it| it.ended_ms == 0).or(self.incidents.first());
-        let Some(incident) = incident.filter(|_| !has_other_error) else { return self.summary() };
+        let (Some(incident), false) = (incident, has_other_error) else { return self.summary() };
         let state = if incident.ended_ms == 0 { incident.level.as_str() } else { "over" };
         let others = self.events.iter().filter(|it| it.incident == 0 && it.level != "info");
         let more = match self.incidents.len() - 1 + others.count() {

@@ -337,7 +337,10 @@ fn cluster_task(state: &State, task: &ClusterTask) -> v1::Task {
 
 /// A check is done when it has run, whatever it has found.
 fn work_warning(task: &ClusterTask) -> Option<String> {
-    let work = task.work.as_ref().filter(|_| task.outcome == Some(Ok(())))?;
+    let work = task.work.as_ref()?;
+    if task.outcome != Some(Ok(())) {
+        return None;
+    }
     if !matches!(work.operation, Operation::Verify | Operation::CopyBackups | Operation::Validate) {
         return None;
     }

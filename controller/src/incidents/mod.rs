@@ -4,7 +4,7 @@ mod timeline;
 mod words;
 
 use bellwether_core::State;
-use bellwether_core::incidents::{AffectedVm, Fate, Incident};
+use bellwether_core::incidents::{AffectedVm, Incident, VmOutcome};
 use bellwether_core::members::voters::Voters;
 use bellwether_proto::v1;
 use bellwether_proto::v1::incidents_server::Incidents;
@@ -99,14 +99,14 @@ impl<'a> Seen<'a> {
         let risk = words::risk(self, voters);
         let level = if !incident.is_open() {
             "info"
-        } else if risk.is_some() || !self.with_fate(Fate::Waiting).is_empty() {
+        } else if risk.is_some() || !self.with_outcome(VmOutcome::Waiting).is_empty() {
             "error"
         } else {
             "warn"
         };
         let latest_loss = incident.last_contact.unwrap_or(incident.detected_at);
         let began_ms = if incident.is_open() { latest_loss } else { incident.began_at() };
-        let mut sentences = words::fates(self);
+        let mut sentences = words::outcomes(self);
         sentences.extend(risk);
         v1::Incident {
             id: incident.id,
@@ -128,7 +128,7 @@ impl<'a> Seen<'a> {
         v1::IncidentVm {
             vm: self.name_of(vm).to_owned(),
             vm_id: vm.id.to_string(),
-            state: vm.fate.as_str().into(),
+            state: vm.outcome.as_str().into(),
             node: self.if_sees_hosts(&vm.node),
             downtime_ms: vm.downtime_ms(),
             task: vm.task.map_or(0, |task| task.0),
@@ -141,8 +141,8 @@ impl<'a> Seen<'a> {
         self.vms.iter().filter_map(|vm| vm.downtime_ms()).max()
     }
 
-    fn with_fate(&self, fate: Fate) -> Vec<&'a AffectedVm> {
-        self.vms.iter().copied().filter(|vm| vm.fate == fate).collect()
+    fn with_outcome(&self, outcome: VmOutcome) -> Vec<&'a AffectedVm> {
+        self.vms.iter().copied().filter(|vm| vm.outcome == outcome).collect()
     }
 
     /// The users of a pool do not learn the name that a VM has got since it left their pool.
@@ -153,7 +153,7 @@ impl<'a> Seen<'a> {
     }
 
     fn reason_of(&self, vm: &AffectedVm) -> Option<String> {
-        if vm.fate != Fate::Waiting || !self.sees_all_vms {
+        if vm.outcome != VmOutcome::Waiting || !self.sees_all_vms {
             return None;
         }
         if self.state.ha.covering(vm.id).is_some() && vm.task.is_none() {

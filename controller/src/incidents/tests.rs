@@ -17,7 +17,7 @@ fn vm(number: u128, name: &str, pool: &str, node: &str) -> (VmId, AffectedVm) {
         task: None,
         proof: Some(FenceProof::Storage { holder: NodeId(1), epoch: Epoch(2) }),
         proven_at: 4_000,
-        fate: Fate::Recovered,
+        outcome: VmOutcome::Recovered,
         settled_at: 5_200,
         node: node.into(),
     };
@@ -66,7 +66,7 @@ fn one_dead_host_is_one_entry_with_its_consequences() {
 fn a_silent_host_is_not_called_down_without_a_proof() {
     let (state, mut incident) = lost_host();
     for vm in incident.vms.values_mut() {
-        (vm.proof, vm.fate) = (None, Fate::Waiting);
+        (vm.proof, vm.outcome) = (None, VmOutcome::Waiting);
     }
     let summary = Seen::covering(&state, &incident, |_| true).summary(&voters(5));
     assert_eq!((summary.title.as_str(), summary.level.as_str()), ("n2 is unreachable", "error"));

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use bellwether_core::incidents::{AffectedVm, Fate};
+use bellwether_core::incidents::{AffectedVm, VmOutcome};
 use bellwether_proto::v1::IncidentMoment;
 
 use super::Seen;
 use super::words::duration;
 
-/// With more VMs than this, the timeline has only the last proof of each kind, and the last VM of each fate.
+/// With more VMs than this, the timeline has only the last proof of each kind, and the last VM of each outcome.
 const VMS_LISTED_MAX: usize = 20;
 
 pub fn of(seen: &Seen<'_>) -> Vec<IncidentMoment> {
@@ -44,7 +44,7 @@ pub fn of(seen: &Seen<'_>) -> Vec<IncidentMoment> {
             );
         }
     }
-    for (vm, subject) in listed(seen, seen.with_fate(Fate::Recovered), |vm| vm.settled_at) {
+    for (vm, subject) in listed(seen, seen.with_outcome(VmOutcome::Recovered), |vm| vm.settled_at) {
         let place = if seen.sees_hosts { format!(" on {}", vm.node) } else { String::new() };
         let after = vm.downtime_ms().map(|ms| format!(", after {}", duration(ms)));
         add(
@@ -53,7 +53,7 @@ pub fn of(seen: &Seen<'_>) -> Vec<IncidentMoment> {
             format!("{subject} runs again{place}{}", after.unwrap_or_default()),
         );
     }
-    for (vm, subject) in listed(seen, seen.with_fate(Fate::Stopped), |vm| vm.settled_at) {
+    for (vm, subject) in listed(seen, seen.with_outcome(VmOutcome::Stopped), |vm| vm.settled_at) {
         add(vm.settled_at, "stopped", format!("{subject} did not restart"));
     }
     if let Some(at) = incident.ended_at {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use bellwether_core::Liveness;
-use bellwether_core::incidents::{AffectedVm, Fate, IncidentCause};
+use bellwether_core::incidents::{AffectedVm, IncidentCause, VmOutcome};
 use bellwether_core::members::voters::Voters;
 use bellwether_types::FenceProof;
 
@@ -28,7 +28,8 @@ pub fn title(seen: &Seen<'_>) -> String {
             IncidentCause::Controller => format!("The controller on {host} was unreachable"),
         };
     }
-    match node.filter(|_| state.lacks_node(incident)) {
+    let lost_node = if state.lacks_node(incident) { node } else { None };
+    match lost_node {
         Some(node) if node.is_online() => format!("{host} cannot reach shared storage"),
         Some(node) if node.access.as_ref().is_some_and(|it| it.beats) => {
             format!("{host} is cut off from the controllers")
@@ -44,8 +45,8 @@ pub fn title(seen: &Seen<'_>) -> String {
     }
 }
 
-/// One sentence for the VMs of each fate.
-pub fn fates(seen: &Seen<'_>) -> Vec<String> {
+/// One sentence for the VMs of each outcome.
+pub fn outcomes(seen: &Seen<'_>) -> Vec<String> {
     if seen.incident.cause == IncidentCause::Controller {
         return vec!["No VM was affected.".into()];
     }
@@ -53,24 +54,25 @@ pub fn fates(seen: &Seen<'_>) -> Vec<String> {
         return vec!["It ran no VMs.".into()];
     }
     let mut sentences = Vec::new();
-    for fate in [Fate::Waiting, Fate::Stopped, Fate::Recovered, Fate::Stayed] {
-        let vms = seen.with_fate(fate);
+    for outcome in [VmOutcome::Waiting, VmOutcome::Stopped, VmOutcome::Recovered, VmOutcome::Stayed]
+    {
+        let vms = seen.with_outcome(outcome);
         let (subject, is_one) = match vms[..] {
             [] => continue,
             [vm] => (format!("VM {}", seen.name_of(vm)), true),
             _ if vms.len() == seen.incident.vms.len() => (format!("Its {} VMs", vms.len()), false),
             _ => (format!("{} of its VMs", vms.len()), false),
         };
-        let predicate = match fate {
-            Fate::Waiting => {
+        let predicate = match outcome {
+            VmOutcome::Waiting => {
                 let reason = vms.iter().find_map(|vm| seen.reason_of(vm));
                 let why = reason.map(|it| format!(": {}", it.trim_end_matches('.')));
                 let verb = if is_one { "has" } else { "have" };
                 format!("{verb} not failed over yet{}", why.unwrap_or_default())
             }
-            Fate::Stopped => "did not restart".into(),
-            Fate::Recovered => recovery(seen, &vms),
-            Fate::Stayed => "stayed on it".into(),
+            VmOutcome::Stopped => "did not restart".into(),
+            VmOutcome::Recovered => recovery(seen, &vms),
+            VmOutcome::Stayed => "stayed on it".into(),
         };
         sentences.push(format!("{subject} {predicate}."));
     }
@@ -104,7 +106,7 @@ fn recovery(seen: &Seen<'_>, vms: &[&AffectedVm]) -> String {
     text
 }
 
-/// What the cluster would not survive while this host is missing.
+/// The consequence of another failure while this host is missing.
 pub fn risk(seen: &Seen<'_>, voters: &Voters) -> Option<String> {
     let (state, incident) = (seen.state, seen.incident);
     if !incident.is_open() || !seen.sees_hosts {

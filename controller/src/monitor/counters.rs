@@ -30,7 +30,7 @@ pub struct Totals {
 pub struct VmUsage {
     pub totals: Totals,
     pub last: Reading,
-    /// What it used up to the last reading, unless that is the first.
+    /// Its use up to the last reading, unless that is the first.
     pub sample: Option<Sample>,
 }
 

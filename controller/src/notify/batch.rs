@@ -32,9 +32,9 @@ impl Batch {
         let mut ids = BTreeSet::from_iter(events.iter().filter_map(|it| it.incident));
         ids.extend(&ended);
         let incidents = Vec::from_iter(ids.into_iter().filter_map(|id| state.incidents.get(id)));
-        let mut told = &delivery.told - &ended;
-        told.extend(incidents.iter().filter(|it| it.is_open()).map(|it| it.id));
-        told.retain(|id| target.is_mail() && state.incidents.get(*id).is_some());
+        let mut reported = &delivery.reported - &ended;
+        reported.extend(incidents.iter().filter(|it| it.is_open()).map(|it| it.id));
+        reported.retain(|id| target.is_mail() && state.incidents.get(*id).is_some());
         let summary = |it| Seen::covering(state, it, |vm| filter.covers(vm)).summary(voters);
         let notice = Notice {
             events: events.into_iter().map(view::event).collect(),
@@ -45,7 +45,7 @@ impl Batch {
         let (name, dropped) = (name.to_owned(), delivery.dropped);
         Some(Self {
             notice,
-            receipt: NotificationChange::Delivered { name, cursor, dropped, told },
+            receipt: NotificationChange::Delivered { name, cursor, dropped, reported },
         })
     }
 }

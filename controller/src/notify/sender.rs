@@ -109,7 +109,7 @@ async fn wait_for_events(controller: &Controller, name: &str) {
             let state = controller.state();
             let Some(target) = state.notifications.targets.get(name) else { return };
             // The end of an incident raises no event, and neither does the end of a deferral.
-            let may_be_due = seen != Some(state.next_event) || !target.delivery.told.is_empty();
+            let may_be_due = seen != Some(state.next_event) || !target.delivery.reported.is_empty();
             if may_be_due
                 && (target.is_due(&state, controller.clock.now_ms()) || is_urgent(&state, name))
             {

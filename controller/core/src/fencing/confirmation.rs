@@ -5,7 +5,7 @@ use bellwether_types::{Arbiter, NodeId};
 use crate::state::{Liveness, Place, State};
 
 impl State {
-    /// Whether `confirm-down` would let a VM go on. It does not help a failover that is under way, or one that waits
+    /// Whether `confirm-down` would let a failover continue. It does not help a failover that is under way, or one that waits
     /// for the storage to release the old runner's locks.
     pub fn awaits_confirmation(&self, id: NodeId) -> bool {
         let is_silent =

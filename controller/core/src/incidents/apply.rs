@@ -3,7 +3,7 @@
 use bellwether_types::{NodeId, TaskId, VmId};
 
 use super::{
-    AffectedVm, CONTROLLER_LOST_MS, ENDED_MAX, ENDED_VMS_MAX, Fate, Incident, IncidentCause,
+    AffectedVm, CONTROLLER_LOST_MS, ENDED_MAX, ENDED_VMS_MAX, Incident, IncidentCause, VmOutcome,
 };
 use crate::apply::EventSubject;
 use crate::members::voters::controller_on;
@@ -35,7 +35,7 @@ impl State {
         });
         // A further loss is news, also to those who know of the incident.
         for target in self.notifications.targets.values_mut() {
-            target.delivery.told.remove(&id);
+            target.delivery.reported.remove(&id);
         }
         let Some(incident) = self.incident_mut(id) else { return };
         incident.cause = loss.cause;
@@ -176,20 +176,21 @@ impl State {
         incident.waiting().next().is_none() && (!is_missed || is_accepted)
     }
 
-    /// The new record of a waiting VM, if it has got a fence proof or its fate is decided.
+    /// The new record of a waiting VM, if it has got a fence proof or its outcome is decided.
     fn follow(&self, at: u64, known: &AffectedVm) -> Option<AffectedVm> {
         let task = known.task.and_then(|id| self.tasks.get(&id));
-        let proof = task.and_then(|it| it.proof.as_ref()).filter(|_| known.proof.is_none());
+        let proof =
+            if known.proof.is_none() { task.and_then(|it| it.proof.as_ref()) } else { None };
         let vm = self.vms.get(&known.id);
-        let fate = vm.map_or(Fate::Stopped, |vm| self.fate_of(vm, known));
-        if proof.is_none() && fate == Fate::Waiting {
+        let outcome = vm.map_or(VmOutcome::Stopped, |vm| self.outcome_of(vm, known));
+        if proof.is_none() && outcome == VmOutcome::Waiting {
             return None;
         }
-        let mut new = AffectedVm { fate, ..known.clone() };
+        let mut new = AffectedVm { outcome, ..known.clone() };
         if let Some(proof) = proof {
             (new.proof, new.proven_at) = (Some(proof.clone()), at);
         }
-        if fate != Fate::Waiting {
+        if outcome != VmOutcome::Waiting {
             let runner = vm.and_then(|vm| vm.place.runner());
             new.node = runner.map(|it| self.node_name(it.node)).unwrap_or_default();
             new.settled_at = at;
@@ -197,22 +198,22 @@ impl State {
         Some(new)
     }
 
-    fn fate_of(&self, vm: &Vm, known: &AffectedVm) -> Fate {
+    fn outcome_of(&self, vm: &Vm, known: &AffectedVm) -> VmOutcome {
         let kind = vm.task.and_then(|id| self.tasks.get(&id)).map(|task| task.kind);
         match &vm.place {
-            Place::Revoked(_) => Fate::Waiting,
+            Place::Revoked(_) => VmOutcome::Waiting,
             Place::Runner(runner) if is_lost(self, runner) || has_lost_storage(self, runner) => {
-                Fate::Waiting
+                VmOutcome::Waiting
             }
-            Place::Runner(runner) if runner.epoch == known.epoch => Fate::Stayed,
+            Place::Runner(runner) if runner.epoch == known.epoch => VmOutcome::Stayed,
             Place::Runner(_) if self.is_up(vm.id) && kind != Some(TaskKind::Migrate) => {
-                Fate::Recovered
+                VmOutcome::Recovered
             }
-            Place::Runner(_) => Fate::Waiting,
+            Place::Runner(_) => VmOutcome::Waiting,
             Place::Stopped | Place::Sealed { .. } if vm.desired == Desired::Running => {
-                Fate::Waiting
+                VmOutcome::Waiting
             }
-            Place::Stopped | Place::Sealed { .. } => Fate::Stopped,
+            Place::Stopped | Place::Sealed { .. } => VmOutcome::Stopped,
         }
     }
 
@@ -244,7 +245,7 @@ fn affected(vm: &Vm, last_contact: Option<u64>) -> Option<AffectedVm> {
         task: None,
         proof: None,
         proven_at: 0,
-        fate: Fate::Waiting,
+        outcome: VmOutcome::Waiting,
         settled_at: 0,
         node: String::new(),
     })

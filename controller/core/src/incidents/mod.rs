@@ -91,15 +91,15 @@ pub struct AffectedVm {
     pub task: Option<TaskId>,
     pub proof: Option<FenceProof>,
     pub proven_at: u64,
-    pub fate: Fate,
-    /// When the fate was decided.
+    pub outcome: VmOutcome,
+    /// When the outcome was decided.
     pub settled_at: u64,
     /// The name of the node on which it runs again.
     pub node: String,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Fate {
+pub enum VmOutcome {
     Waiting,
     /// It runs under a new epoch.
     Recovered,
@@ -109,7 +109,7 @@ pub enum Fate {
     Stopped,
 }
 
-impl Fate {
+impl VmOutcome {
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Waiting => "waiting",
@@ -124,7 +124,7 @@ impl AffectedVm {
     /// The time from the last contact with its host until it ran again. Two leaders' clocks can disagree so much that
     /// there is none.
     pub fn downtime_ms(&self) -> Option<u64> {
-        if self.fate != Fate::Recovered {
+        if self.outcome != VmOutcome::Recovered {
             return None;
         }
         self.settled_at.checked_sub(self.last_contact?)
@@ -143,11 +143,11 @@ impl Incident {
     }
 
     pub fn waiting(&self) -> impl Iterator<Item = &AffectedVm> {
-        self.vms.values().filter(|vm| vm.fate == Fate::Waiting)
+        self.vms.values().filter(|vm| vm.outcome == VmOutcome::Waiting)
     }
 
     fn awaits(&self, vm: VmId) -> bool {
-        self.vms.get(&vm).is_some_and(|it| it.fate == Fate::Waiting)
+        self.vms.get(&vm).is_some_and(|it| it.outcome == VmOutcome::Waiting)
     }
 }
 

@@ -21,7 +21,7 @@ impl State {
                 self.notifications.targets.remove(&name);
                 self.done(at, format!("notification target {name} was removed"))
             }
-            NotificationChange::Delivered { name, cursor, dropped, told } => {
+            NotificationChange::Delivered { name, cursor, dropped, reported } => {
                 let Some(Target { delivery, .. }) = self.notifications.targets.get_mut(&name)
                 else {
                     return Ok(Outcome::Unchanged);
@@ -30,7 +30,7 @@ impl State {
                 delivery.dropped_reported =
                     delivery.dropped_reported.max(dropped).min(delivery.dropped);
                 (delivery.sent_at, delivery.error) = (at, None);
-                delivery.told = told;
+                delivery.reported = reported;
                 Ok(Outcome::Done)
             }
             NotificationChange::Failed { name, error } => {
@@ -153,7 +153,7 @@ mod tests {
             name: NAME.into(),
             cursor: state.next_event - 1,
             dropped,
-            told: [].into(),
+            reported: [].into(),
         };
         state.change_notifications(2, change).unwrap();
     }

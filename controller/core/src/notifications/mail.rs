@@ -20,14 +20,14 @@ impl Target {
 
     /// The incidents that this target was told of, and that have ended since.
     pub fn ended<'a>(&'a self, state: &'a State) -> impl Iterator<Item = &'a Incident> {
-        let told = self.delivery.told.iter().filter_map(|id| state.incidents.get(*id));
-        told.filter(|it| self.is_mail() && !it.is_open())
+        let reported = self.delivery.reported.iter().filter_map(|id| state.incidents.get(*id));
+        reported.filter(|it| self.is_mail() && !it.is_open())
     }
 
     /// Whether the next mail is to wait, because it would tell of an incident whose consequences are still unfolding.
     pub fn holds_mail(&self, state: &State, now: u64) -> bool {
         let new = self.waiting(state).filter_map(|event| event.incident);
-        let new = new.filter(|id| self.is_mail() && !self.delivery.told.contains(id));
+        let new = new.filter(|id| self.is_mail() && !self.delivery.reported.contains(id));
         new.filter_map(|id| state.incidents.get(id)).any(|it| is_unfolding(it, now))
     }
 
@@ -39,8 +39,9 @@ impl Target {
     }
 
     fn defers(&self, state: &State, event: &Event, now: u64) -> bool {
-        let told = event.incident.filter(|id| self.is_mail() && self.delivery.told.contains(id));
-        let Some(incident) = told.and_then(|id| state.incidents.get(id)) else { return false };
+        let reported =
+            event.incident.filter(|id| self.is_mail() && self.delivery.reported.contains(id));
+        let Some(incident) = reported.and_then(|id| state.incidents.get(id)) else { return false };
         event.level != Level::Error && now.abs_diff(incident.detected_at) < AFTERMATH_MS
     }
 }

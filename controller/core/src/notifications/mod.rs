@@ -98,7 +98,7 @@ pub struct Delivery {
     /// When a failure last raised an event.
     pub warned_at: Option<u64>,
     /// The incidents of which a mail has told, and whose end is still to be mailed.
-    pub told: BTreeSet<u64>,
+    pub reported: BTreeSet<u64>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -117,8 +117,8 @@ pub enum NotificationChange {
         name: String,
         cursor: u64,
         dropped: u64,
-        /// Replaces [`Delivery::told`].
-        told: BTreeSet<u64>,
+        /// Replaces [`Delivery::reported`].
+        reported: BTreeSet<u64>,
     },
     Failed {
         name: String,

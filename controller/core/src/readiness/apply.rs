@@ -37,16 +37,16 @@ impl State {
     }
 
     fn announce_lost(&mut self, at: u64, protection: Protection, lost: Vec<(VmId, String)>) {
-        let mut news = Vec::new();
+        let mut vms = Vec::new();
         for (vm, cause) in lost {
             let incident = self.expose(vm, protection);
             if self.readiness.announced.insert((vm, protection)) {
-                news.push(Announced { vm, cause, incident });
+                vms.push(Announced { vm, cause, incident });
             }
         }
         let one = format!("is not ready to {}", protection.action());
         let many = format!("are not ready to {}; `bell protection` says why", protection.action());
-        self.announce_vms(at, Level::Warn, news, &one, &many);
+        self.announce_vms(at, Level::Warn, vms, &one, &many);
     }
 
     fn announce_regained(&mut self, at: u64, protection: Protection, regained: Vec<VmId>) {

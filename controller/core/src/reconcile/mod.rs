@@ -148,8 +148,11 @@ fn silence(
     if !silent {
         return None;
     }
-    let last_contact =
-        observed.last_contact(node.id).filter(|_| state.version >= crate::version::INCIDENTS);
+    let last_contact = if state.version >= crate::version::INCIDENTS {
+        observed.last_contact(node.id)
+    } else {
+        None
+    };
     Some(Change::NodeUnknown { node: node.id, boot_id, last_contact })
 }
 

@@ -421,7 +421,7 @@ pub struct Task {
     pub exit: Option<VmmReason>,
     /// A sentence for each disk that this task has moved. Set from cluster version 3 on.
     pub results: Vec<String>,
-    /// What went wrong although the task is done; empty if nothing did. Set from cluster version 4 on.
+    /// The failed step of a task that is done; empty if there is none. Set from cluster version 4 on.
     pub warning: String,
 }
 

@@ -5,7 +5,7 @@ use bellwether_types::{NodeId, RestartPolicy, VmId};
 
 use super::model::Model;
 use crate::command::Change;
-use crate::incidents::{ENDED_MAX, Fate, Incident, IncidentCause};
+use crate::incidents::{ENDED_MAX, Incident, IncidentCause, VmOutcome};
 use crate::notifications::mail::{AFTERMATH_MS, SETTLE_MS};
 use crate::notifications::{
     Channel, Delivery, EventFilter, MailSettings, NotificationChange, Target, TargetSettings,
@@ -69,7 +69,7 @@ fn a_dead_host_is_one_incident_until_its_node_and_its_controller_are_back() {
     for vm in vms {
         let affected = &incident.vms[&vm];
         let task = &model.state.tasks[&affected.task.unwrap()];
-        assert_eq!((affected.fate, &affected.proof), (Fate::Recovered, &task.proof));
+        assert_eq!((affected.outcome, &affected.proof), (VmOutcome::Recovered, &task.proof));
         assert_eq!(affected.downtime_ms(), Some(task.ended_at - died_at));
         assert_eq!(affected.node, model.state.node_name(model.running(vm)[0].0));
         assert!((incident.detected_at..=affected.settled_at).contains(&affected.proven_at));
@@ -95,7 +95,7 @@ fn a_vm_that_never_left_has_no_downtime() {
         assert!(!model.state.awaits_confirmation(HOST));
     }
     let affected = &only(&model).vms[&vms[0]];
-    assert_eq!((affected.fate, affected.downtime_ms()), (Fate::Stayed, None));
+    assert_eq!((affected.outcome, affected.downtime_ms()), (VmOutcome::Stayed, None));
     assert!(!only(&model).is_open());
 }
 
@@ -107,12 +107,12 @@ fn a_failover_that_leaves_its_vm_stopped_has_a_warning() {
     model.settle(40);
     let outcome = |vm| {
         let affected = &only(&model).vms[&vm];
-        (affected.fate, model.state.tasks[&affected.task.unwrap()].warning.as_str())
+        (affected.outcome, model.state.tasks[&affected.task.unwrap()].warning.as_str())
     };
-    assert_eq!(outcome(web), (Fate::Recovered, ""));
+    assert_eq!(outcome(web), (VmOutcome::Recovered, ""));
     assert_eq!(
         outcome(db),
-        (Fate::Stopped, "the VM did not restart: its restart policy is `never`")
+        (VmOutcome::Stopped, "the VM did not restart: its restart policy is `never`")
     );
 }
 
@@ -166,7 +166,7 @@ fn a_reboot_that_nobody_saw_claims_no_downtime() {
     model.settle(20);
     let (incident, affected) = (only(&model), &only(&model).vms[&vms[0]]);
     assert_eq!((incident.cause, incident.is_open()), (IncidentCause::Reboot, false));
-    assert_eq!((affected.fate, affected.downtime_ms()), (Fate::Recovered, None));
+    assert_eq!((affected.outcome, affected.downtime_ms()), (VmOutcome::Recovered, None));
 }
 
 #[test]
@@ -216,8 +216,11 @@ fn a_mail_waits_for_the_consequences_and_later_ones_wait_for_the_end() {
     assert!(target.holds_mail(&model.state, model.now));
     assert!(!target.holds_mail(&model.state, model.now + SETTLE_MS));
 
-    target.delivery =
-        Delivery { cursor: model.state.next_event - 1, told: [1].into(), ..Delivery::default() };
+    target.delivery = Delivery {
+        cursor: model.state.next_event - 1,
+        reported: [1].into(),
+        ..Delivery::default()
+    };
     announce(&mut model, web);
     assert!(!target.is_due(&model.state, model.now));
     assert!(
@@ -252,8 +255,11 @@ fn mail_target() -> Target {
 fn the_death_of_a_host_is_mailed_although_the_loss_of_its_controller_was() {
     let (mut model, _) = cluster();
     note_controller(&mut model, false);
-    let delivery =
-        Delivery { cursor: model.state.next_event - 1, told: [1].into(), ..Delivery::default() };
+    let delivery = Delivery {
+        cursor: model.state.next_event - 1,
+        reported: [1].into(),
+        ..Delivery::default()
+    };
     model.state.notifications.targets.insert("ops".into(), Target { delivery, ..mail_target() });
     let began_at = model.now;
     model.settle(8);

@@ -27,7 +27,7 @@ pub struct Position {
     pub at_ms: u64,
 }
 
-/// What a sample is about.
+/// The subject of a sample.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Subject {
     kind: u8,

@@ -1,4 +1,4 @@
-//! What the history consists of: samples of use, and marks of migrations and failovers.
+//! The records of the history: samples of use, and marks of migrations and failovers.
 
 use bellwether_core::{Task, TaskKind};
 use bellwether_proto::v1;

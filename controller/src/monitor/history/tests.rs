@@ -244,7 +244,7 @@ fn two_controllers_that_led_in_turn_end_with_the_same_files() {
     });
     assert_eq!(of_first, of_second);
 
-    // What has expired on one is not copied back from the other.
+    // A segment that has expired on one is not copied back from the other.
     record(&mut second, now_ms, 800, 40.0);
     assert_eq!(copy(&first, &mut second), 0);
 }

@@ -12,7 +12,7 @@ import { useStore } from '../../state/store';
 import { Badge, Card, Loaded, Notice, Page, Table, type Tone } from '../../ui';
 import { AwaitedRemedy, ItemRow } from '../overview/attention';
 
-const FATES: Record<Schema<'IncidentVm'>['state'], [Tone, string]> = {
+const OUTCOMES: Record<Schema<'IncidentVm'>['state'], [Tone, string]> = {
   waiting: ['error', 'Waiting'],
   recovered: ['ok', 'Recovered'],
   stayed: ['neutral', 'Stayed'],
@@ -81,7 +81,7 @@ function Machines({ vms }: { vms: Schema<'IncidentVm'>[] }) {
         rowKey={(it) => it.vm_id}
         columns={[
           { title: 'VM', cell: (it) => <a href={path`/vms/${it.vm_id}`}>{it.vm}</a>, sort: (it) => it.vm },
-          { title: 'State', cell: ({ state }) => <Badge tone={FATES[state][0]}>{FATES[state][1]}</Badge> },
+          { title: 'State', cell: ({ state }) => <Badge tone={OUTCOMES[state][0]}>{OUTCOMES[state][1]}</Badge> },
           vms.some((it) => it.node) && { title: 'Node', cell: (it) => <NodeLink name={it.node} /> },
           {
             title: 'Downtime',

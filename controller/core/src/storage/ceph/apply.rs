@@ -34,10 +34,11 @@ impl State {
                 ceph.health = health;
                 if let Some((level, text)) = event {
                     // An outage must not hide behind the loss of a host.
-                    let incident = self
-                        .incident_behind_ceph()
-                        .filter(|_| level != Level::Error)
-                        .map(|it| it.id);
+                    let incident = if level == Level::Error {
+                        None
+                    } else {
+                        self.incident_behind_ceph().map(|it| it.id)
+                    };
                     self.event(at, level, EventSubject::incident(incident), text);
                 }
                 true
