@@ -1,1 +1,0 @@
-export{t as ConfirmDown,n as RemoveNode,r as Resume,i as nodeActions}from"./actions-4H8OC5c6.js";

@@ -1,1 +1,0 @@
-export{j as Create}from"./app-C8Iq4Tzg.js";

@@ -1,0 +1,1 @@
+export{t as CreateDisk}from"./disks-CC9q6-fx.js";

@@ -1,0 +1,1 @@
+export{n as WhatIf}from"./forecast-C3xWE03C.js";

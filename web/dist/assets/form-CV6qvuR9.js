@@ -1,1 +1,0 @@
-export{t as EditTarget,n as LEVELS}from"./form-BrB6IqB7.js";

@@ -1,0 +1,1 @@
+export{t as AddGrant}from"./grants-DZ25k5-T.js";

@@ -1,1 +1,0 @@
-export{t as AddGrant}from"./grants-Bs7d9QtH.js";

@@ -1,0 +1,1 @@
+export{t as Invite}from"./sites-29Egxv1q.js";

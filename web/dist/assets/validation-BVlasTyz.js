@@ -1,0 +1,1 @@
+export{n as Validation}from"./validation-7JKx9y1k.js";
