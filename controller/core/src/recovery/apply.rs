@@ -37,9 +37,9 @@ impl State {
         self.version = self.version.max(crate::version::MAINTENANCE);
         self.next_member = self.restored_member_id() + 1;
         self.next_task += TASK_MARGIN;
-        // The receivers of webhooks drop an event whose number they have seen.
-        self.next_event += EVENT_MARGIN;
         if self.version >= crate::version::INCIDENTS {
+            // The receivers of webhooks drop an event whose number they have seen.
+            self.next_event += EVENT_MARGIN;
             self.incidents.last_id += INCIDENT_MARGIN;
         }
         self.catalog.last_network += NETWORK_MARGIN;
