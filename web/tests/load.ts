@@ -2,7 +2,7 @@
 
 import assert from 'node:assert/strict';
 import type { Locator, Page } from 'playwright-core';
-import { button, inaccessible, rest, status, step, unreadable, visit } from './browser.js';
+import { button, DESKTOP, inaccessible, rest, status, step, unreadable, visit } from './browser.js';
 import { eventually } from './cluster.js';
 
 /** Waits until the cells of a row match, by the titles of their columns. */
@@ -13,6 +13,27 @@ async function shows(page: Page, table: string, name: string, cells: Record<stri
     .filter({ has: page.getByRole('link', { name, exact: true }) });
   for (const [title, text] of Object.entries(cells))
     await row.locator(`[data-title="${title}"]`).filter({ hasText: text }).waitFor();
+}
+
+/** The list of VMs does not scroll sideways, although its reply is given long pools, addresses and tags. */
+async function fitsLaptops(page: Page, vm: string): Promise<void> {
+  const list = /\/api\/v1\/vms\?/;
+  const addresses = ['2001:db8:85a3:8d3:1319:8a2e:370:7348', '192.168.100.200'];
+  const tags = { environment: 'production', owner: 'the-team-of-the-web-shop', tier: 'database' };
+  await page.route(list, async (route) => {
+    const reply = (await (await route.fetch()).json()) as { vms: object[] };
+    const vms = reply.vms.map((it) => ({ ...it, pool: 'customer-services-europe', addresses, tags }));
+    await route.fulfill({ json: { ...reply, vms } });
+  });
+  await visit(page, '/vms');
+  await shows(page, 'Virtual machines', vm, { Name: /2001:db8/, Pool: /customer/, Tags: /\+2/, Disk: /read/ });
+  const table = page.getByRole('group', { name: 'Virtual machines', exact: true });
+  for (const width of [1280, DESKTOP.width]) {
+    await page.setViewportSize({ ...DESKTOP, width });
+    const excess = await table.evaluate((it) => it.scrollWidth - it.clientWidth);
+    assert(excess <= 0, `the list is ${excess} px too wide for a window of ${width} px`);
+  }
+  await page.unrouteAll({ behavior: 'wait' });
 }
 
 /** Whether a chart has pixels in the colour that its legend gives to a kind of mark. */
@@ -36,6 +57,7 @@ export function showLoad(page: Page, vm: string): void {
     await shows(page, 'Virtual machines', vm, { ...used, ...activity });
     await visit(page, '/nodes');
     await shows(page, 'Nodes', node, { CPU: /\d %.* allocated/, Failover: /[1-9] of \d ready/, ...activity });
+    await fitsLaptops(page, vm);
     await visit(page, '/storages/default');
     await page
       .locator('.stat', { hasText: 'Full in' })

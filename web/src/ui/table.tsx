@@ -18,6 +18,8 @@ export interface Column<Row> {
 
 interface TableProps<Row> {
   label: string;
+  /** A class for styles that only this table needs. */
+  look?: string;
   rows: Row[];
   /** By default the row's position. */
   rowKey?: (row: Row) => string | number;
@@ -31,7 +33,7 @@ interface TableProps<Row> {
   onSort?: (isSorted: boolean) => void;
 }
 
-export function Table<Row>({ label, rows, rowKey, columns, empty, size = 100, onSort }: TableProps<Row>) {
+export function Table<Row>({ label, look, rows, rowKey, columns, empty, size = 100, onSort }: TableProps<Row>) {
   const [order, setOrder] = useState({ title: '', sign: 0 });
   const shown = columns.filter((column) => column !== false);
   const key = ({ sort, cell }: Column<Row>, row: Row) => sort?.(row) ?? keyOf(cell(row));
@@ -60,7 +62,7 @@ export function Table<Row>({ label, rows, rowKey, columns, empty, size = 100, on
   return (
     <>
       <div class="table" role="group" aria-label={label} tabIndex={0}>
-        <table aria-label={label}>
+        <table class={look} aria-label={label}>
           <thead>
             <tr>
               {shown.map((column) => (
@@ -68,6 +70,7 @@ export function Table<Row>({ label, rows, rowKey, columns, empty, size = 100, on
                   key={column.title}
                   scope="col"
                   class={column.kind}
+                  data-title={column.title}
                   aria-sort={column === by ? direction : undefined}
                 >
                   {heading(column)}

@@ -1,3 +1,4 @@
+import type { ComponentChildren } from 'preact';
 import { useState } from 'preact/hooks';
 import { api, ok } from '../../api/client';
 import type { Schema, Vm } from '../../api/types';
@@ -14,10 +15,10 @@ import { BULK_PERMISSIONS, vmActions } from './actions';
 import { CreateVmButton } from './create';
 import { searchFor } from './find';
 import { useLoadColumns } from './load';
-import { tagLinks } from './tags';
+import { tagLinks, tagsOf } from './tags';
 
 const PAGE_SIZE = 50;
-const TAGS_SHOWN = 2;
+const TAG_LINES = 2;
 /** The actions that a selection offers in a menu instead of as buttons. */
 const RARE = ['Pause…', 'Save…', 'Reboot…', 'Reset…', 'Power off…', 'Discard state…'];
 const FILTERS = ['search', 'state', 'node', 'pool', 'tag'] as const;
@@ -53,6 +54,7 @@ export function VmBrowser({ node }: { node?: string }) {
             <>
               <Table
                 label="Virtual machines"
+                look="vm-list"
                 rows={vms}
                 size={PAGE_SIZE}
                 onSort={setSorted}
@@ -119,7 +121,7 @@ function Filters({ filter, withNodes, total }: { filter: Filter; withNodes: bool
   });
   return (
     <div class="toolbar">
-      <SearchField label="Search names, addresses, tag:KEY=VALUE" {...bind('search')} />
+      <SearchField label="Search names, addresses, tag:KEY" {...bind('search')} />
       <Select
         label="State"
         options={[['', 'Any state'], ...VM_STATES.map((it) => [it, sentence(it)] as const)]}
@@ -196,9 +198,16 @@ function columns(vms: Vm[], withNode: boolean, load: Column<Vm>[]): (Column<Vm> 
     {
       title: 'Name',
       cell: (vm) => (
-        <a class="strong" href={path`/vms/${nameOf(vm)}`}>
-          {nameOf(vm)}
-        </a>
+        <span class="clipped">
+          <a class="strong" href={path`/vms/${nameOf(vm)}`} title={nameOf(vm)}>
+            {nameOf(vm)}
+          </a>
+          {vm.addresses.length > 0 && (
+            <small class="mono" title={vm.addresses.join('\n')}>
+              {vm.addresses[0]}
+            </small>
+          )}
+        </span>
       ),
     },
     {
@@ -209,11 +218,10 @@ function columns(vms: Vm[], withNode: boolean, load: Column<Vm>[]): (Column<Vm> 
         </span>
       ),
     },
-    withNode && { title: 'Node', cell: ({ node }) => node && <NodeLink name={node} /> },
+    withNode && { title: 'Node', cell: ({ node }) => node && clipped(node, <NodeLink name={node} />) },
     ...load,
-    { title: 'Address', cell: ({ addresses: [first] }) => first && <span class="mono">{first}</span> },
-    vms.some((vm) => vm.pool) && { title: 'Pool', cell: (vm) => vm.pool },
-    { title: 'Tags', cell: (vm) => tagLinks(vm, TAGS_SHOWN) },
+    vms.some((vm) => vm.pool) && { title: 'Pool', cell: ({ pool }) => pool && clipped(pool, <span>{pool}</span>) },
+    { title: 'Tags', cell: tagCell },
     { title: 'Last backup', cell: (vm) => <Time ms={vm.last_backup_ms} /> },
     {
       title: 'Actions',
@@ -221,6 +229,23 @@ function columns(vms: Vm[], withNode: boolean, load: Column<Vm>[]): (Column<Vm> 
       cell: (vm) => <Menu small label={`Actions for ${nameOf(vm)}`} items={vmActions([vm])} />,
     },
   ];
+}
+
+/** Each element is a line that is cut short if the list has no space for it. */
+function clipped(title: string, elements: ComponentChildren) {
+  return (
+    <span class="clipped" title={title}>
+      {elements}
+    </span>
+  );
+}
+
+function tagCell(vm: Vm) {
+  const tags = tagsOf(vm);
+  if (tags.length === 0) return null;
+  // The number of the remaining tags takes a line too.
+  const shown = tags.length > TAG_LINES ? TAG_LINES - 1 : TAG_LINES;
+  return clipped(tags.join('\n'), tagLinks(vm, shown));
 }
 
 function NoMatch() {

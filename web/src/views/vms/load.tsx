@@ -1,6 +1,6 @@
 import { api, ok } from '../../api/client';
 import type { Schema, Vm } from '../../api/types';
-import { bytes, MIB, mib, plural, quoted } from '../../format';
+import { bytes, MIB, mib, plural, quoted, sentence } from '../../format';
 import { activityColumns, cpuOf, Figure, LOAD_REFRESH_MS } from '../../parts/load';
 import { useQuery } from '../../state/query';
 import { Badge, type Column } from '../../ui';
@@ -64,10 +64,11 @@ function protection(all: Schema<'VmProtection'> | null | undefined) {
   if (!all || !found) return null;
   const names = PROTECTIONS.filter((name) => all[name]?.state === found.state);
   return (
-    <span title={names.map((name) => quoted(all[name]?.detail ?? '')).join('\n')}>
-      <Figure note={names.join(', ')}>
-        <Badge tone={found.tone}>{found.label}</Badge>
-      </Figure>
+    <span
+      class="clipped"
+      title={names.map((name) => `${sentence(name)}: ${quoted(all[name]?.detail || found.label)}`).join('\n')}
+    >
+      <Badge tone={found.tone}>{found.label}</Badge> <small>{names.join(', ')}</small>
     </span>
   );
 }
