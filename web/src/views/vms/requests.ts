@@ -43,12 +43,12 @@ export async function showNotes(call: Promise<{ data?: { notes: string[] } }>): 
   toastWarnings((await ok(call)).notes);
 }
 
-/** Waits for the task that a reply names, if it names one. */
+/** Waits for the task that a reply names, if it names one. A task with a failed step counts as failed. */
 export async function finished(reply: Promise<{ task: number }>, signal?: AbortSignal): Promise<void> {
   const { task: id } = await reply;
   if (!id) return;
-  const { error } = await ok(api.GET('/tasks/{id}/wait', { params: { path: { id } }, signal }));
-  if (error) throw new ApiError('failed_precondition', error);
+  const { error, warning } = await ok(api.GET('/tasks/{id}/wait', { params: { path: { id } }, signal }));
+  if (error || warning) throw new ApiError('failed_precondition', error || warning);
 }
 
 export async function deleteCheckpoint(vm: Vm, { name, disks_only }: Vm['checkpoints'][number]): Promise<void> {
