@@ -74,7 +74,7 @@ export function VmPicker(props: FieldProps<string[]> & Choice & { max?: number }
   if (anyName && !isKnown && /^[\w-]+$/.test(typed)) offers.push({ label: `Use the name ${typed}`, names: [typed] });
 
   const add = (names: string[]) => {
-    onChange(max === 1 ? names.slice(0, 1) : [...new Set([...value, ...names])]);
+    if (names.length > 0) onChange(max === 1 ? names.slice(0, 1) : [...new Set([...value, ...names])]);
     setText('');
     setOpen(false);
   };
