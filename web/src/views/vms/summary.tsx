@@ -69,8 +69,8 @@ export function Summary({ seen }: { seen: Seen }) {
   );
 }
 
-function Figures({ vm, managed = [] }: { vm: Vm; managed: Schema<'Volume'>[] | undefined }) {
-  const size = managed.reduce((sum, it) => sum + it.bytes, 0);
+function Figures({ vm, managed }: { vm: Vm; managed: Schema<'Volume'>[] | undefined }) {
+  const size = managed?.reduce((sum, it) => sum + it.bytes, 0);
   const get = () => ok(api.GET('/load/vms', { params: { query: { vms: [vm.id] } } }));
   const load = useQuery(isUp(vm) && get, [vm.id], { live: false, everyMs: LOAD_REFRESH_MS }).data?.items[0];
   return (
@@ -82,8 +82,8 @@ function Figures({ vm, managed = [] }: { vm: Vm; managed: Schema<'Volume'>[] | u
       <Stat label="Memory" value={mib(vm.spec?.memory_mib ?? 0)}>
         {load?.usage && `${bytes(load.usage.memory_bytes)} in use`}
       </Stat>
-      <Stat label="Disk space" value={managed.length > 0 ? bytes(size) : '–'}>
-        {plural(managed.length, 'managed disk')}
+      <Stat label="Disk space" value={size ? bytes(size) : '–'}>
+        {managed && plural(managed.length, 'managed disk')}
       </Stat>
       <Stat label="Uptime" value={load?.uptime_s ? duration(load.uptime_s * 1000) : '–'} />
       {can('cluster.view') && <Stat label="Node" value={vm.node ? <NodeLink name={vm.node} /> : '–'} />}
@@ -210,7 +210,6 @@ export function EditProfile({ seen }: { seen: Seen }) {
       )}
       <Group title="CPU time">
         <div class="fields">
-          {' '}
           <NumberField
             label="CPU weight"
             hint="Its share of a busy node's CPU time, relative to other VMs."
