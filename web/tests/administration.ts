@@ -4,7 +4,19 @@ import assert from 'node:assert/strict';
 import { mkdir, readFile, writeFile } from 'node:fs/promises';
 import { dirname, join } from 'node:path';
 import type { Locator, Page } from 'playwright-core';
-import { button, dialog, field, inaccessible, rest, status, step, submit, unreadable, visit } from './browser.js';
+import {
+  button,
+  dialog,
+  expectedRefusals,
+  field,
+  inaccessible,
+  rest,
+  status,
+  step,
+  submit,
+  unreadable,
+  visit,
+} from './browser.js';
 import { bell, eventually, setting } from './cluster.js';
 
 const scratch = (name: string) => join(dirname(setting('CONTROL')), name);
@@ -29,7 +41,12 @@ async function secret(page: Page): Promise<string> {
 export function administer(page: Page, vm: string): void {
   step('settings change, a host gets its command, and the configuration is backed up', async () => {
     await open(page, '/cluster', 'Edit Placement');
-    await field(page, 'Tolerated imbalance (%)').fill('33');
+    const imbalance = field(page, 'Tolerated imbalance (%)');
+    await imbalance.fill('500');
+    expectedRefusals.push('/cluster');
+    await button(dialog(page), 'Save').click();
+    await imbalance.and(page.locator('[aria-invalid=true]')).waitFor();
+    await imbalance.fill('33');
     await submit(page, 'Save');
     await page.locator('dd').getByText('33 %', { exact: true }).waitFor();
     await button(page, 'Create recovery key…').click();

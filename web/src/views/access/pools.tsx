@@ -168,8 +168,20 @@ export function EditPool({
       <div class="fields">
         <NumberField label="VMs" placeholder="No limit" {...limits.bind('vms')} />
         <NumberField label="vCPUs" placeholder="No limit" {...limits.bind('vcpus')} />
-        <NumberField label="Memory (GiB)" step="any" placeholder="No limit" {...limits.bind('memoryGib')} />
-        <NumberField label="Disks (GiB)" step="any" placeholder="No limit" {...limits.bind('diskGib')} />
+        <NumberField
+          label="Memory (GiB)"
+          step="any"
+          placeholder="No limit"
+          {...limits.bind('memoryGib')}
+          field="memory_mib"
+        />
+        <NumberField
+          label="Disks (GiB)"
+          step="any"
+          placeholder="No limit"
+          {...limits.bind('diskGib')}
+          field="disk_bytes"
+        />
       </div>
       <CheckList
         label="Networks"

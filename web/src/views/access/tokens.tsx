@@ -98,7 +98,7 @@ function CreateToken() {
       <RoleField {...bind('role')} />
       <div class="fields">
         <PoolField {...bind('pool')} />
-        <NumberField label="Valid for (days)" required min={1} max={3650} {...bind('days')} />
+        <NumberField label="Valid for (days)" required min={1} max={3650} {...bind('days')} field="valid_s" />
       </div>
       <p class="muted">A token cannot have more rights than you have.</p>
     </FormDialog>

@@ -209,7 +209,7 @@ export function EditPolicy({ repositories, policy }: SectionProps & { policy?: P
         <NameField fixed={!!policy} taken={taken} {...bind('name')} />
         <RepositoryField repositories={repositories} {...bind('repository')} />
       </div>
-      {hasVersion(4) && <SelectField label="Covers" options={COVERS} {...bind('covers')} />}
+      {hasVersion(4) && <SelectField label="Covers" options={COVERS} {...bind('covers')} field="all_vms" />}
       {covers === 'some' && (
         <>
           <div class="fields">
@@ -230,7 +230,14 @@ export function EditPolicy({ repositories, policy }: SectionProps & { policy?: P
       <TimeZoneField {...bind('time_zone')} />
       <div class="fields retention">
         {PERIODS.map((period) => (
-          <NumberField key={period} label={`Keep ${period}`} max={KEPT_MAX} placeholder="None" {...keep.bind(period)} />
+          <NumberField
+            key={period}
+            label={`Keep ${period}`}
+            max={KEPT_MAX}
+            placeholder="None"
+            {...keep.bind(period)}
+            field="keep"
+          />
         ))}
       </div>
       <p class="muted">
@@ -254,6 +261,7 @@ export function EditPolicy({ repositories, policy }: SectionProps & { policy?: P
               max={KEPT_MAX}
               placeholder="None"
               {...copies.bind(period)}
+              field="copy_keep"
             />
           ))}
         </div>
@@ -264,7 +272,13 @@ export function EditPolicy({ repositories, policy }: SectionProps & { policy?: P
       </div>
       <div class="fields">
         <SchedulePicker label="Verify the repository" {...bind('verify_schedule')} />
-        <NumberField label="Bandwidth limit (MiB/s)" step="any" placeholder="No limit" {...bind('mibPerS')} />
+        <NumberField
+          label="Bandwidth limit (MiB/s)"
+          step="any"
+          placeholder="No limit"
+          {...bind('mibPerS')}
+          field="bytes_per_s"
+        />
       </div>
       <Checkbox label="Back up all its VMs at one instant" {...bind('together')} />
       <Checkbox label="Do not freeze the guests' file systems" {...bind('no_freeze')} />

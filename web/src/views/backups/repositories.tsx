@@ -161,6 +161,7 @@ export function AddRepository() {
             placeholder="No lock"
             hint="The bucket must have Object Lock enabled."
             {...bind('lockDays')}
+            field="lock_s"
           />
           {lock_s > 0 && (
             <Checkbox

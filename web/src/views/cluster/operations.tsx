@@ -153,7 +153,15 @@ export function SuspendFailover({ vm }: { vm?: Vm }) {
       <p>
         If a node fails in this time, {vm ? 'this VM stays' : 'its VMs stay'} down. HA then comes back on by itself.
       </p>
-      <NumberField label="Minutes" required min={1} max={1440} value={minutes} onChange={setMinutes} />
+      <NumberField
+        label="Minutes"
+        required
+        min={1}
+        max={1440}
+        field="duration_s"
+        value={minutes}
+        onChange={setMinutes}
+      />
     </Confirm>
   );
 }
@@ -177,11 +185,17 @@ export function ShutDown() {
           ['save', 'Saved with their memory'],
           ['shutdown', 'Shut down'],
         ]}
+        field="mode"
         value={mode}
         onChange={setMode}
       />
       {hasVersion(4) && (
-        <Checkbox label="Start the cluster when the hosts have rebooted" value={autoStart} onChange={setAutoStart} />
+        <Checkbox
+          label="Start the cluster when the hosts have rebooted"
+          field="auto_start"
+          value={autoStart}
+          onChange={setAutoStart}
+        />
       )}
     </Confirm>
   );

@@ -71,6 +71,7 @@ function RecoveryKey({ replace }: { replace: boolean }) {
           type="password"
           placeholder="A new one"
           hint="After restoring an older configuration, give the newest key."
+          field="key"
           value={given}
           onChange={setGiven}
         />
@@ -183,6 +184,7 @@ function Finish({ behind }: { behind: string[] }) {
         <Checkbox
           label="Shut out those who still use the old CA"
           hint={behind.join(', ')}
+          field="force"
           value={force}
           onChange={setForce}
         />

@@ -196,6 +196,7 @@ function Edit({ group, old }: { group: Group; old: Values }) {
     const props = {
       label: unit ? `${label} (${unit})` : label,
       hint,
+      field: key,
       onChange: (next: unknown) => set({ [key]: next }),
     };
     if (typeof value === 'boolean') return <Checkbox {...props} value={value} />;

@@ -83,6 +83,7 @@ export function Import() {
         label="Store it as a raw disk (format=raw)"
         hint="Even if it looks like another format, or incomplete. Nothing is converted."
         {...bind('raw')}
+        field="format"
       />
     </FormDialog>
   );

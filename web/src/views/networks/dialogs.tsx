@@ -96,9 +96,10 @@ export function EditAddressFilter({ network }: { network: Network }) {
   const apply = () => api.PUT('/networks/{network}/address-filter', { params, body: { enabled, exceptions } });
   return (
     <FormDialog title={`Address filter of ${network.name}`} action="Apply" onSubmit={apply}>
-      <Checkbox label="Filter addresses" hint={FILTER_HINT} value={enabled} onChange={setEnabled} />
+      <Checkbox label="Filter addresses" hint={FILTER_HINT} field="enabled" value={enabled} onChange={setEnabled} />
       <TextArea
         label="Exceptions"
+        field="exceptions"
         rows={4}
         placeholder={'web-1=10.88.0.200\nrouter=0.0.0.0/0'}
         hint="One on each line: a VM, and another address or subnet that it may send from."

@@ -75,6 +75,7 @@ function Drain({ node }: { node: Node }) {
         <Checkbox
           label="Even if Ceph cannot do without this host"
           hint="Do not switch the host off then."
+          field="force"
           value={force}
           onChange={setForce}
         />
@@ -100,6 +101,7 @@ export function Resume({ node }: { node: Node }) {
           {({ settings }) => (
             <Checkbox
               label="Return the VMs"
+              field="return_vms"
               hint={`Migrates the ${plural(drained, 'drained VM')} back to ${node.name}.`}
               value={choice ?? !!settings?.return_after_drain}
               onChange={setChoice}

@@ -32,6 +32,7 @@ export function AddHost() {
           ['host', 'A node, and a controller until there are three'],
           ['agent', 'Only a node'],
         ]}
+        field="role"
         value={role}
         onChange={setRole}
       />

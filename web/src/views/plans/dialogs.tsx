@@ -63,8 +63,14 @@ export function RunPlan({ name, mode }: { name: string; mode: keyof typeof MODES
       ) : (
         <>
           <div class="fields">
-            <TextField label="Recover to" type="datetime-local" hint="Empty for the newest points" {...bind('at')} />
-            {mode === 'test' && <KeepField {...bind('keep')} />}
+            <TextField
+              label="Recover to"
+              type="datetime-local"
+              hint="Empty for the newest points"
+              {...bind('at')}
+              field="at_ms"
+            />
+            {mode === 'test' && <KeepField {...bind('keep')} field="keep_s" />}
           </div>
           <Checkbox label="Use only points for which the guests were frozen" {...bind('frozen')} />
           {mode === 'failover' && <Checkbox label="Fail over even if the VMs would not start" {...bind('force')} />}

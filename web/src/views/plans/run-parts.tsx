@@ -4,17 +4,12 @@ import type { Schema } from '../../api/types';
 import { dateTime, duration, sentence } from '../../format';
 import { useQuery } from '../../state/query';
 import { startWork } from '../../state/work';
-import { Dialog, Loaded, Notice, openDialog, SelectField, Table, TextField, type Option } from '../../ui';
+import { Dialog, Loaded, Notice, openDialog, SelectField, Table, TextField, type Bound, type Option } from '../../ui';
 import type { Query } from '../../state/query';
 import { consistency } from '../backups/actions';
 import { ReportBody, type Report } from './report';
 
 type Message = Schema<'RecoveryProgress'>;
-
-interface Bound {
-  value: string;
-  onChange: (value: string) => void;
-}
 
 /** Runs a switchover, failover or test in the task panel, and then shows its report. */
 export function recover(title: string, route: string, body: object): Promise<void> {
@@ -89,7 +84,7 @@ export function Preview({ query }: { query: Query<Report> }) {
   );
 }
 
-export function GateField(bound: Bound) {
+export function GateField(bound: Bound<string>) {
   return (
     <TextField
       label="Health gate"
@@ -108,6 +103,6 @@ const KEEP: Option[] = [
 ];
 
 /** The value is in seconds. */
-export function KeepField(bound: Bound) {
+export function KeepField(bound: Bound<string>) {
   return <SelectField label="Keep the copies" options={KEEP} {...bound} />;
 }

@@ -33,6 +33,7 @@ export function Switchover({ replication }: Props) {
       <Checkbox
         label="Shut the guests down first"
         hint="Needed if the CPUs differ, or if addresses must change."
+        field="cold"
         value={cold}
         onChange={setCold}
       />
@@ -54,7 +55,7 @@ export function TestFailover({ replication, number = 0 }: Props) {
         real VMs and their replication are not affected.
       </p>
       <GateField {...bind('gate')} />
-      <KeepField {...bind('keep')} />
+      <KeepField {...bind('keep')} field="keep_s" />
     </FormDialog>
   );
 }

@@ -30,6 +30,7 @@ function useSettings(old?: Schema<'ReplicationSettings'> | null) {
             step="any"
             hint="The most that a failover should lose."
             {...bind('rpoS')}
+            field="rpo_ms"
           />
           <NumberField
             label="Journal (minutes)"
@@ -37,6 +38,7 @@ function useSettings(old?: Schema<'ReplicationSettings'> | null) {
             step="any"
             hint="How far back you can recover."
             {...bind('journalMin')}
+            field="journal_s"
           />
         </div>
         <NumberField
@@ -45,6 +47,7 @@ function useSettings(old?: Schema<'ReplicationSettings'> | null) {
           placeholder="Never"
           hint="The guest agent freezes the file systems, for an application-consistent point."
           {...bind('freezeMin')}
+          field="freeze_interval_s"
         />
       </Group>
       <Group title="Limits and checks">
@@ -54,11 +57,13 @@ function useSettings(old?: Schema<'ReplicationSettings'> | null) {
           step="any"
           placeholder="No limit"
           {...bind('mibPerS')}
+          field="bytes_per_s"
         />
         <Checkbox
           label="Require backups at both sites"
           hint="A VM that is in a backup policy at one site is not ready until it is in one at the other."
           {...bind('requireBackups')}
+          field="require_backups"
         />
       </Group>
     </>
@@ -122,6 +127,7 @@ export function EditReplication({ replication }: { replication: Replication }) {
           label="Witness"
           hint="With a third site as its witness, failover is automatic."
           options={[['', 'None'], ...sites]}
+          field="witness"
           value={witness}
           onChange={setWitness}
         />
@@ -147,6 +153,7 @@ export function DisableReplication({ replication }: { replication: Replication }
       <Checkbox
         label={`Remove this site's part without ${site}`}
         hint={`Needed if ${site} does not answer, or owns the VMs.`}
+        field="force"
         value={force}
         onChange={setForce}
       />

@@ -87,7 +87,13 @@ function usePairing() {
     <>
       <div class="fields">
         <TextField label="Name of the other site" placeholder="Its cluster's name" {...bind('name')} />
-        <NumberField label="Its quota here (GiB)" hint={QUOTA_HINT} placeholder="No limit" {...bind('gib')} />
+        <NumberField
+          label="Its quota here (GiB)"
+          hint={QUOTA_HINT}
+          placeholder="No limit"
+          {...bind('gib')}
+          field="quota_bytes"
+        />
       </div>
       <TextField
         label="Addresses of this site"
@@ -99,6 +105,7 @@ function usePairing() {
         label="Its VMs get only mapped networks"
         hint="Edit the site after pairing to map them. Otherwise its VMs can join any network here."
         {...bind('onlyMapped')}
+        field="only_mapped_networks"
       />
     </>
   );
@@ -143,6 +150,7 @@ export function Pair() {
         label="Invitation"
         required
         hint='From "Invite a site" at the other cluster.'
+        field="token"
         value={token}
         onChange={setToken}
       />
@@ -192,6 +200,7 @@ function EditSite({ site }: { site: Site }) {
           step="any"
           placeholder="No limit"
           {...bind('mibPerS')}
+          field="bytes_per_s"
         />
       </Group>
       <Group title="Its replicas at this site">
@@ -201,6 +210,7 @@ function EditSite({ site }: { site: Site }) {
           step="any"
           placeholder="No limit"
           {...bind('gib')}
+          field="quota_bytes"
         />
         <div class="fields">
           <TextArea
@@ -218,6 +228,7 @@ function EditSite({ site }: { site: Site }) {
           label="Its VMs get only mapped networks"
           hint="Otherwise they join the network of the same name here."
           {...bind('onlyMapped')}
+          field="only_mapped_networks"
         />
       </Group>
     </FormDialog>

@@ -112,6 +112,7 @@ export function CreateDisk({ storage = '' }: { storage?: string }) {
           required={!values.image}
           placeholder={values.image ? 'As the image' : 'Such as 20'}
           {...bind('gib')}
+          field="bytes"
         />
       </div>
       <div class="fields">
@@ -128,7 +129,7 @@ function Rename({ disk: { name } }: { disk: Volume }) {
   const rename = () => api.POST('/disks/{name}/rename', { params: { path: { name } }, body: values });
   return (
     <FormDialog title={`Rename disk ${name}`} action="Rename" disabled={values.new_name === name} onSubmit={rename}>
-      <NameField label="New name" {...bind('new_name')} />
+      <NameField label="New name" {...bind('new_name')} field="name" />
       <p>Its VM and its checkpoints keep the disk. Change the name in your files for bell apply too.</p>
     </FormDialog>
   );
@@ -144,6 +145,7 @@ function Grow({ disk: { name, bytes: size } }: { disk: Volume }) {
         step="any"
         required
         hint={`It has ${bytes(size)} now.`}
+        field="bytes"
         value={gib}
         onChange={setGib}
       />

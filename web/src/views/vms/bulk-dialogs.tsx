@@ -35,8 +35,9 @@ export function TagVms({ vms }: { vms: Vm[] }) {
         placeholder="tier=web"
         hint="KEY or KEY=VALUE, one on each line. Other tags stay. A backup policy that selects a tag follows it."
         {...bind('add')}
+        field="set_tags"
       />
-      {keys.length > 0 && <CheckList label="Remove tags" options={keys} {...bind('remove')} />}
+      {keys.length > 0 && <CheckList label="Remove tags" options={keys} {...bind('remove')} field="remove_tags" />}
     </FormDialog>
   );
 }

@@ -123,6 +123,7 @@ export function TakeCheckpoint({ vms }: { vms: Vm[] }) {
           ['full', 'Full'],
         ]}
         {...bind('copy')}
+        field="thin"
       />
     </FormDialog>
   );

@@ -155,6 +155,7 @@ function Grow({ volume: { name, bytes: size } }: { volume: Volume }) {
         required
         min={least}
         {...bind('gib')}
+        field="bytes"
       />
     </FormDialog>
   );
@@ -248,7 +249,7 @@ function AddDisk({ seen, encrypt }: { seen: Seen; encrypt: boolean }) {
         <>
           <TextField label="Name" required {...bind('name')} />
           <div class="fields">
-            <NumberField label="Size (GiB)" required min={1} {...bind('gib')} />
+            <NumberField label="Size (GiB)" required min={1} {...bind('gib')} field="bytes" />
             <SelectField label="Storage" options={storages} {...bind('storage')} value={storage} />
           </div>
           <Checkbox label="Encrypt it" {...bind('encrypt')} />

@@ -157,6 +157,7 @@ function EditMachine({ seen }: { seen: Seen }) {
         hint="The settings below need pc-1. The last number is the revision."
         options={MACHINES}
         {...bind('type')}
+        field="machine"
       />
       <div class="fields">
         <SelectField label="Firmware" options={FIRMWARES} {...bind('firmware')} />

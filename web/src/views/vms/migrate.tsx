@@ -40,6 +40,7 @@ export function Migrate({ vms }: { vms: Vm[] }) {
       <SelectField
         label="Destination"
         options={[['', 'The best node'], ...targets.map((it) => it.name)]}
+        field="node"
         value={node}
         onChange={setNode}
       />
@@ -50,6 +51,7 @@ export function Migrate({ vms }: { vms: Vm[] }) {
           ['storage', 'Through shared storage'],
           ['network', 'Over the network'],
         ]}
+        field="via"
         value={via}
         onChange={setVia}
       />

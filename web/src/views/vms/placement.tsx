@@ -221,12 +221,19 @@ function EditRules({ seen, nodes }: { seen: Seen; nodes: Node[] | undefined }) {
       <Group title="Placement">
         {options && (
           <div class="fields">
-            <CheckList label="Possible nodes" hint="None means all." options={options} {...bind('possible')} />
+            <CheckList
+              label="Possible nodes"
+              hint="None means all."
+              options={options}
+              {...bind('possible')}
+              field="possible_owners"
+            />
             <CheckList
               label="Preferred nodes"
               hint="In the order in which you tick them."
               options={options}
               {...bind('preferred')}
+              field="preferred_owners"
             />
             <TextField label="Failback" hint={HINTS.failback} required {...bind('failback')} />
           </div>

@@ -81,6 +81,7 @@ function Quarantine({ vm }: { vm: Vm }) {
         label="Still allow"
         placeholder="Nothing"
         hint="Addresses or subnets, separated by commas."
+        field="allow"
         value={allow}
         onChange={setAllow}
       />
