@@ -327,6 +327,7 @@ message!(LogLine => LogLine { at, text, is_proof });
 message!(Task => Task {
     id, kind, vm, vm_name, by, step, step_no, retry_at, wanted, tried, failures, source, destination,
     proof, outcome, since, created_at, ended_at, measures, log, pool, is_cancelled, via, exit, results, warning,
+    continues_guest,
 });
 enumeration!(Level { Info, Warn, Error });
 message!(Event => Event { seq, at, level, vm, node, task, text, pool, vm_id, summary, incident });

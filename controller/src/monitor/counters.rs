@@ -39,8 +39,8 @@ pub struct VmUsage {
 pub struct Reading {
     /// The node, and the time at which the process started there.
     pub process: (NodeId, u64),
-    /// Whether the process got its guest by a migration.
-    pub is_migrated: bool,
+    /// Whether the process got a running guest, by a migration or a takeover.
+    pub continues_guest: bool,
     /// The time of the reading by the leader's clock, and by the node's.
     pub at_ms: u64,
     pub host_us: u64,
@@ -71,7 +71,7 @@ impl Counters {
         let age_ms = reading.host_us.saturating_sub(reading.process.1) / 1_000;
         let of_process = reading.at_ms.saturating_sub(age_ms);
         let start = self.starts.entry(vm).or_insert(of_process);
-        if !reading.is_migrated {
+        if !reading.continues_guest {
             *start = of_process;
         }
         of_process.min(*start)
@@ -232,7 +232,7 @@ mod tests {
         let (at_ms, at_us) = (at_s * 1_000, at_s * 1_000_000);
         let reading = Reading {
             process: (NodeId(node), if node == 1 { 10_000_000 } else { 116_000_000 }),
-            is_migrated: node != 1,
+            continues_guest: node != 1,
             at_ms,
             host_us: at_us,
             vcpus: 2,

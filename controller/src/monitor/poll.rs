@@ -101,7 +101,7 @@ fn record(controller: &Controller, node: NodeId, mut host: v1::HostCounters) {
         vm.place.runner().filter(|runner| runner.node == node && runner.epoch.0 == vmm.epoch)?;
         let reading = Reading {
             process: (node, vmm.started_us),
-            is_migrated: is_migrated(vm, node),
+            continues_guest: continues_guest(&state, vm, node),
             at_ms,
             host_us,
             vcpus: vm.spec.vcpus,
@@ -117,10 +117,17 @@ fn record(controller: &Controller, node: NodeId, mut host: v1::HostCounters) {
     controller.observed().loads.record_report(node, cpus, used, at_ms, valid_ms);
 }
 
-/// Whether a migration has put a VM on its node. That task may not have ended yet.
-fn is_migrated(vm: &Vm, node: NodeId) -> bool {
-    let placed = vm.to_place.iter().chain(&vm.placed).find(|placed| placed.node == node);
-    placed.is_some_and(|placed| placed.kind == TaskKind::Migrate)
+/// Whether a VM came to its node with its guest running. The task that brought it may not have ended yet.
+fn continues_guest(state: &State, vm: &Vm, node: NodeId) -> bool {
+    let Some(placed) = vm.to_place.iter().chain(&vm.placed).find(|it| it.node == node) else {
+        return false;
+    };
+    match placed.kind {
+        TaskKind::Migrate => true,
+        // If the task has been trimmed, the history has long had the guest's start.
+        TaskKind::Failover => state.tasks.get(&placed.task).is_none_or(|it| it.continues_guest),
+        _ => false,
+    }
 }
 
 async fn prune(controller: &Controller) {

@@ -118,9 +118,10 @@ fn note_ended_tasks(controller: &Controller) {
     }
 }
 
-/// Whether a task has started, restored or failed over its VM.
+/// Whether a task has booted or restored its VM.
 pub fn has_started_vm(task: &Task) -> bool {
     matches!(task.kind, TaskKind::Start | TaskKind::Restore | TaskKind::Failover)
         && task.outcome == Some(Ok(()))
         && task.destination.is_some()
+        && !task.continues_guest
 }

@@ -141,6 +141,9 @@ impl Transition<'_> {
             }
         };
         self.vm.last_proof = self.task.proof.clone().or(self.vm.last_proof.take());
+        if self.task.kind == TaskKind::Failover && self.state.version >= crate::version::INCIDENTS {
+            self.task.continues_guest = file.is_some() || self.vm.is_standby(attempt);
+        }
         Next::Step(Step::Activate { attempt, from, file })
     }
 

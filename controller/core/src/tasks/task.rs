@@ -423,6 +423,9 @@ pub struct Task {
     pub results: Vec<String>,
     /// The failed step of a task that is done; empty if there is none. Set from cluster version 4 on.
     pub warning: String,
+    /// Whether this failover gave the new runner the old one's memory, from a standby or a handover, so that the guest
+    /// did not boot. Set from cluster version 4 on.
+    pub continues_guest: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -111,6 +111,20 @@ fn a_hard_affinity_group_follows_a_takeover() {
 }
 
 #[test]
+fn only_a_takeover_counts_as_continuing_the_guest() {
+    let mut model = cluster(3);
+    let [protected, plain] = ["a", "b"].map(|name| running_on(&mut model, name, 1));
+    assert!(protect(&mut model, protected).is_some());
+    model.power_off(NodeId(1));
+    model.settle(60);
+    for (vm, continues) in [(protected, true), (plain, false)] {
+        let mut tasks = model.state.tasks.values();
+        let task = tasks.find(|it| it.vm == vm && it.kind == TaskKind::Failover).unwrap();
+        assert_eq!((&task.outcome, task.continues_guest), (&Some(Ok(())), continues));
+    }
+}
+
+#[test]
 fn a_failover_waits_for_a_standby_whose_node_is_briefly_unreachable() {
     let mut model = cluster(3);
     let vm = running_on(&mut model, "db", 1);

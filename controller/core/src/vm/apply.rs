@@ -434,6 +434,7 @@ impl State {
             exit: None,
             results: Vec::new(),
             warning: String::new(),
+            continues_guest: false,
         };
         task.say(at, &text);
         self.tasks.insert(id, task);
