@@ -26,6 +26,7 @@ impl State {
         }
         self.resume_fills(at);
         self.forget_released_replica_disks();
+        self.report_missing_nodes(at);
         self.settle_incidents(at);
         debug_assert!(self.invariants().is_ok(), "{:?}", self.invariants());
         outcome

@@ -2,15 +2,13 @@
 
 use bellwether_types::{Arbiter, NodeId};
 
-use crate::state::{Liveness, Place, State};
+use crate::state::{Node, Place, State};
 
 impl State {
     /// Whether `confirm-down` would let a failover continue. It does not help a failover that is under way, or one that waits
     /// for the storage to release the old runner's locks.
     pub fn awaits_confirmation(&self, id: NodeId) -> bool {
-        let is_silent =
-            self.nodes.get(&id).is_some_and(|it| matches!(it.liveness, Liveness::Unknown { .. }));
-        if !is_silent {
+        if !self.nodes.get(&id).is_some_and(Node::is_silent) {
             return false;
         }
         let is_held = self

@@ -28,7 +28,7 @@ use bellwether_types::{Arbiter, BootId, NodeId, VmId};
 use crate::config::Timing;
 use crate::members::voters;
 use crate::observe::Observed;
-use crate::state::{Liveness, Place, Runner, State};
+use crate::state::{Place, Runner, State};
 
 /// The delay before a fence device that gave no proof is tried again.
 const RETRY_DELAY_MS: u64 = 15_000;
@@ -303,9 +303,7 @@ fn awaited(state: &State, observed: &Observed, now: u64) -> BTreeSet<(NodeId, Bo
         }
     };
     let is_silent = |(id, boot): &(NodeId, BootId)| {
-        state.nodes.get(id).is_some_and(|node| {
-            node.boot_id == Some(*boot) && matches!(node.liveness, Liveness::Unknown { .. })
-        })
+        state.nodes.get(id).is_some_and(|node| node.boot_id == Some(*boot) && node.is_silent())
     };
     let hosts: BTreeSet<_> = state.active_tasks().filter_map(waits).filter(is_silent).collect();
     hosts.into_iter().filter(|(id, _)| !voters::need(state, observed, *id)).collect()

@@ -19,7 +19,7 @@ use bellwether_types::{BootId, NodeId};
 
 use crate::command::Change;
 use crate::observe::Observed;
-use crate::state::{Liveness, Node, State};
+use crate::state::{Node, State};
 
 /// How long a node's storage heartbeat must fail before the node counts as without storage. A node that is cut off from
 /// the controllers waits equally long before it hands its VMs over.
@@ -162,17 +162,13 @@ impl Witness {
 /// The unreachable nodes whose storage heartbeats the node `asked` must read. Each unreachable node is watched by the
 /// next few online nodes.
 pub fn to_watch(state: &State, asked: NodeId) -> Vec<NodeId> {
-    let silent = state.nodes.values().filter(|node| is_silent(node));
+    let silent = state.nodes.values().filter(|node| node.is_silent());
     let watched = silent.filter(|silent| {
         let behind = state.nodes.range(silent.id..).chain(state.nodes.range(..silent.id));
         let witnesses = behind.filter(|(_, node)| node.is_online()).take(WITNESSES);
         witnesses.into_iter().any(|(id, _)| *id == asked)
     });
     watched.map(|node| node.id).take(WATCHED_MAX).collect()
-}
-
-fn is_silent(node: &Node) -> bool {
-    matches!(node.liveness, Liveness::Unknown { .. })
 }
 
 /// The commands that record changes in the nodes' storage access.
@@ -204,7 +200,7 @@ pub(crate) fn access_updates(
             };
         }
         let beat = node.boot_id.and_then(|boot| witness.beat_of(node.id, boot, now));
-        match (is_silent(node), beats, beat) {
+        match (node.is_silent(), beats, beat) {
             (true, false, Some(_)) => Some(AccessUpdate::Beats),
             // Report that the heartbeat has stopped only after leading for `STOPPED_MS`: a new leader has no readings
             // yet from the nodes that watch this heartbeat.
@@ -231,7 +227,7 @@ impl Node {
 
     /// Whether the node is unreachable, but known to write its storage heartbeat.
     pub(crate) fn is_cut_off(&self) -> bool {
-        is_silent(self) && self.access.as_ref().is_some_and(|access| access.beats)
+        self.is_silent() && self.access.as_ref().is_some_and(|access| access.beats)
     }
 
     /// Whether the node is online and cannot reach the storage.

@@ -185,11 +185,18 @@ impl State {
     /// Whether a node is in maintenance or was shut down, so that nobody is to be alarmed if its host is off.
     pub fn is_expected_down(&self, id: NodeId) -> bool {
         let is_cordoned = self.nodes.get(&id).is_some_and(|node| node.cordoned);
-        let is_planned = is_cordoned
-            || self.is_shut_down()
-            || self.is_leaving(id)
-            || self.is_being_maintained(id);
+        let is_planned = is_cordoned || self.is_off_by_shutdown(id) || self.is_being_maintained(id);
         is_planned && self.load_of(id) == 0
+    }
+
+    /// Whether a shutdown of the cluster or of the node's host explains that the node is away.
+    pub fn is_off_by_shutdown(&self, id: NodeId) -> bool {
+        self.is_shut_down() || self.is_leaving(id)
+    }
+
+    /// The open incident that records the loss of a node which is still missing.
+    pub fn incident_of_lost(&self, node: NodeId) -> Option<&Incident> {
+        self.incidents.open().find(|it| it.node == Some(node) && self.lacks_node(it))
     }
 
     /// Whether an incident's node is still unreachable, or without storage.

@@ -378,7 +378,7 @@ impl State {
             self.event(at, Level::Info, EventSubject::node(&name), text);
             return Ok(Outcome::Done);
         }
-        if (self.is_shut_down() || self.is_leaving(id)) && self.used_on(id).vms == 0 {
+        if self.is_off_by_shutdown(id) && self.used_on(id).vms == 0 {
             self.event(at, Level::Info, EventSubject::node(&name), format!("{name} is shut down"));
             return Ok(Outcome::Done);
         }
@@ -390,13 +390,39 @@ impl State {
         Ok(Outcome::Done)
     }
 
+    /// Reports each node that went away as planned, or before a recovery, and is still away now that it is needed.
+    pub(crate) fn report_missing_nodes(&mut self, at: u64) {
+        if self.version < crate::version::INCIDENTS
+            || self.shutdown.cluster.is_some()
+            || self.is_recovering()
+        {
+            return;
+        }
+        let mut missing = Vec::new();
+        for node in self.nodes.values() {
+            let is_away = !matches!(node.liveness, Liveness::Online | Liveness::Joining);
+            // An operator accepts that a host stays down by draining its node.
+            if is_away
+                && !node.cordoned
+                && !self.is_expected_down(node.id)
+                && self.incident_of_lost(node.id).is_none()
+            {
+                missing.push(node.id);
+            }
+        }
+        for id in missing {
+            self.lose_node(at, id, Loss { cause: IncidentCause::Unreachable, last_contact: None });
+            let name = self.node_name(id);
+            let text = format!("{name} has not come back, and is unreachable");
+            self.event(at, Level::Warn, EventSubject::node(&name), text);
+        }
+    }
+
     pub(crate) fn node_online(&mut self, at: u64, id: NodeId, boot_id: BootId) -> Applied {
         let Some(node) = self.nodes.get_mut(&id) else {
             return Ok(Outcome::Unchanged);
         };
-        let back =
-            matches!(node.liveness, Liveness::Unknown { .. }) && node.boot_id == Some(boot_id);
-        if !back {
+        if !node.is_silent() || node.boot_id != Some(boot_id) {
             return Ok(Outcome::Unchanged);
         }
         node.liveness = Liveness::Online;
@@ -552,8 +578,7 @@ impl State {
         let Some(node) = self.nodes.get_mut(&id) else {
             return Ok(Outcome::Unchanged);
         };
-        let is_silent = matches!(node.liveness, Liveness::Unknown { .. });
-        if !is_silent || node.boot_id != Some(boot_id) {
+        if !node.is_silent() || node.boot_id != Some(boot_id) {
             return Ok(Outcome::Unchanged);
         }
         let name = node.name.clone();

@@ -278,6 +278,11 @@ impl Node {
         self.liveness == Liveness::Online
     }
 
+    /// Whether the node has stopped answering, and nothing proves that it is down.
+    pub fn is_silent(&self) -> bool {
+        matches!(self.liveness, Liveness::Unknown { .. })
+    }
+
     /// Whether VMs may be placed on this node.
     pub(crate) fn is_usable(&self) -> bool {
         self.is_online() && !self.cordoned && self.quarantined_until.is_none()

@@ -6,11 +6,13 @@ use bellwether_types::{NodeId, RestartPolicy, VmId};
 use super::model::Model;
 use crate::command::Change;
 use crate::incidents::{ENDED_MAX, Incident, IncidentCause, VmOutcome};
+use crate::maintenance::shutdown::{ShutdownChange, ShutdownMode};
 use crate::notifications::mail::{AFTERMATH_MS, SETTLE_MS};
 use crate::notifications::{
     Channel, Delivery, EventFilter, MailSettings, NotificationChange, Target, TargetSettings,
 };
 use crate::readiness::{Finding, Protection, ReadinessChange};
+use crate::recovery::RecoveryChange;
 use crate::state::Level;
 use crate::tasks::task::TaskRequest;
 use crate::version;
@@ -156,6 +158,57 @@ fn maintenance_is_no_incident_and_ends_one() {
     assert_eq!((only(&model).host.as_str(), only(&model).is_open()), ("n3", true));
     model.apply(Change::Cordon { node: NodeId(3), cordoned: true });
     assert!(!only(&model).is_open());
+}
+
+#[test]
+fn a_node_that_is_resumed_while_it_is_down_has_an_incident() {
+    let (mut model, _) = cluster();
+    model.apply(Change::Cordon { node: NodeId(2), cordoned: true });
+    model.power_off(NodeId(2));
+    model.settle(20);
+    model.apply(Change::Cordon { node: NodeId(2), cordoned: false });
+    model.settle(3);
+    assert_eq!((only(&model).host.as_str(), only(&model).is_open()), ("n2", true));
+}
+
+#[test]
+fn a_host_that_stays_off_after_a_cluster_start_has_an_incident() {
+    let (mut model, _) = cluster();
+    let (mode, by) = (ShutdownMode::Save, String::from("ann"));
+    let stop =
+        ShutdownChange::Stop { mode, guest_timeout_ms: 5_000, by: by.clone(), auto_start: false };
+    model.apply(Change::Shutdown(stop));
+    model.settle(10);
+    model.power_off(HOST);
+    model.settle(20);
+    model.apply(Change::Shutdown(ShutdownChange::Start { node_timeout_ms: 10_000, by }));
+    assert!(model.state.incidents.all.is_empty(), "the start still waits for the host");
+    model.settle(60);
+    assert!(model.state.shutdown.cluster.is_none());
+    assert_eq!((only(&model).node, only(&model).cause), (Some(HOST), IncidentCause::Unreachable));
+    let reports = model.state.events.iter().filter(|it| it.text.contains("has not come back"));
+    assert_eq!(Vec::from_iter(reports.map(|it| it.level)), [Level::Warn]);
+}
+
+#[test]
+fn a_host_that_stays_away_after_a_recovery_has_an_incident_with_its_vms() {
+    let (mut model, vms) = cluster();
+    let old = model.state.controllers[&1].clone();
+    let sole = crate::Member { id: model.state.restored_member_id(), ..old };
+    model.state.begin_recovery(model.now, sole, 9);
+    for node in [NodeId(2), NodeId(3)] {
+        model.apply(Change::NodeOnline { node, boot_id: model.hosts[&node].boot });
+    }
+    assert!(model.state.incidents.all.is_empty());
+    model.apply(Change::Recovery(RecoveryChange::Surveyed {
+        nodes: [NodeId(2), NodeId(3)].into(),
+        spared: [].into(),
+        arrived: Default::default(),
+        next_task: 0,
+        summary: String::new(),
+    }));
+    assert_eq!(only(&model).node, Some(HOST));
+    assert!(vms.iter().all(|vm| only(&model).vms.contains_key(vm)));
 }
 
 #[test]

@@ -3,7 +3,6 @@
 
 use std::sync::Arc;
 
-use bellwether_core::incidents::Incident;
 use bellwether_core::maintenance::shutdown::ShutdownPhase;
 use bellwether_core::members::voters::Quorum;
 use bellwether_core::state::Level::{Error, Info, Warn};
@@ -129,8 +128,8 @@ fn node(state: &State, node: &Node) -> Option<Attention> {
             "Bring it back. Or, if you know that it is off, run `bell node confirm-down NODE`."
                 .into(),
         ),
-        Liveness::Unknown { .. }
-            if vms == 0 && (state.is_shut_down() || state.is_leaving(node.id)) =>
+        Liveness::Unknown { .. } | Liveness::Fenced { .. }
+            if vms == 0 && state.is_off_by_shutdown(node.id) =>
         {
             (Info, "", "is shut down".into(), "It takes VMs again when it has booted.".into())
         }
@@ -140,7 +139,7 @@ fn node(state: &State, node: &Node) -> Option<Attention> {
             format!("is shutting down; VMs left: {vms}"),
             "It takes VMs again when it has rebooted.".into(),
         ),
-        Liveness::Unknown { .. } | Liveness::Fenced { .. } if node.cordoned && vms == 0 => (
+        Liveness::Unknown { .. } | Liveness::Fenced { .. } if state.is_expected_down(node.id) => (
             Info,
             "",
             "is down for maintenance".into(),
@@ -185,8 +184,7 @@ fn node(state: &State, node: &Node) -> Option<Attention> {
         Liveness::Online => return None,
     };
     let item = offering(action, item(level, "node", name, format!("{text}."), remedy));
-    let is_lost = |it: &&Incident| it.node == Some(node.id) && state.lacks_node(it);
-    Some(Attention { incident: state.incidents.open().find(is_lost).map_or(0, |it| it.id), ..item })
+    Some(Attention { incident: state.incident_of_lost(node.id).map_or(0, |it| it.id), ..item })
 }
 
 pub fn storages(controller: &Arc<Controller>) -> Vec<Attention> {
@@ -262,7 +260,9 @@ mod tests {
     fn a_node_that_is_off_for_maintenance_is_not_an_error() {
         let level = |liveness, cordoned| {
             let joining = Node::joining(NodeId(1), "n1".into(), String::new(), 0);
-            node(&State::default(), &Node { liveness, cordoned, ..joining }).map(|item| item.level)
+            let mut state = State::default();
+            state.nodes.insert(NodeId(1), Node { liveness, cordoned, ..joining });
+            node(&state, &state.nodes[&NodeId(1)]).map(|item| item.level)
         };
         assert_eq!(level(Liveness::Online, false), None);
         assert_eq!(level(Liveness::Unknown { since: 0 }, false).unwrap(), "error");

@@ -24,7 +24,7 @@ use bellwether_types::{Arbiter, BootId, NodeId, VmId};
 use super::shut_out::pause_ms;
 use crate::command::Change;
 use crate::config::Timing;
-use crate::state::{Liveness, Node, Place, State, Vm};
+use crate::state::{Node, Place, State, Vm};
 use crate::version;
 
 /// The most Ceph clients that the replicated state records for one node.
@@ -240,7 +240,7 @@ fn works_in(state: &State, node: NodeId, boot_id: BootId) -> bool {
 fn is_lost(state: &State, client: &CephClient, now: u64) -> bool {
     let works = |it: &CephClient| works_in(state, it.node, it.boot_id);
     let is_suspended = |node: &Node| {
-        (matches!(node.liveness, Liveness::Unknown { .. }) || is_without_storage(state, node))
+        (node.is_silent() || is_without_storage(state, node))
             && state.withholds_eviction(node.id, now)
     };
     let is_spared = |node: &Node| {

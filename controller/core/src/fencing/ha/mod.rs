@@ -144,10 +144,8 @@ impl State {
 
     /// Whether the runner's node is unreachable, but the runner keeps the VM because failover is suspended.
     pub(crate) fn awaits_runner(&self, vm: VmId, runner: &Runner) -> bool {
-        let is_silent = |node: &crate::Node| {
-            matches!(node.liveness, Liveness::Unknown { .. })
-                && node.boot_id == Some(runner.boot_id)
-        };
+        let is_silent =
+            |node: &crate::Node| node.is_silent() && node.boot_id == Some(runner.boot_id);
         self.holds_failover(vm, runner) && self.nodes.get(&runner.node).is_some_and(is_silent)
     }
 
