@@ -205,7 +205,8 @@ pub fn domain_kind(word: &str) -> Result<Option<DomainKind>, Error> {
         "rack" => Ok(Some(DomainKind::Rack)),
         _ => Err(Error::invalid(format!(
             "`{word}` is not a failure domain; give site, rack or none"
-        ))),
+        ))
+        .with_field("reserve_domain")),
     }
 }
 

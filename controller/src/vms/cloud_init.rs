@@ -174,21 +174,23 @@ fn check(config: &v1::CloudInit) -> Result<(), Error> {
         text.len() <= len_max && !text.starts_with(['-', '.']) && text.chars().all(is_plain)
     };
     let is_key = |key: &String| key.len() <= KEY_BYTES_MAX && !key.contains(char::is_control);
-    let (field, problem): (_, String) = if !is_name(&config.hostname, 253, "-.") {
-        ("hostname", "the host name may have up to 253 letters, digits, hyphens and dots".into())
-    } else if !is_name(&config.user, 32, "-._") {
-        (
-            "user",
-            "the user name may have up to 32 letters, digits, hyphens, dots and underscores".into(),
-        )
-    } else if config.ssh_keys.len() > KEYS_MAX || !config.ssh_keys.iter().all(is_key) {
-        ("ssh_keys", format!("give at most {KEYS_MAX} SSH keys, each one line of at most 16 KiB"))
-    } else if config.user_data.len() > USER_DATA_BYTES_MAX {
-        ("user_data", "the user data exceeds 256 KiB; compress it with gzip".into())
-    } else {
-        return Ok(());
-    };
-    Err(Error::invalid(problem).with_field(field))
+    if !is_name(&config.hostname, 253, "-.") {
+        let text = "the host name may have up to 253 letters, digits, hyphens and dots";
+        return Err(Error::invalid(text).with_field("hostname"));
+    }
+    if !is_name(&config.user, 32, "-._") {
+        let text = "the user name may have up to 32 letters, digits, hyphens, dots and underscores";
+        return Err(Error::invalid(text).with_field("user"));
+    }
+    if config.ssh_keys.len() > KEYS_MAX || !config.ssh_keys.iter().all(is_key) {
+        let text = format!("give at most {KEYS_MAX} SSH keys, each one line of at most 16 KiB");
+        return Err(Error::invalid(text).with_field("ssh_keys"));
+    }
+    if config.user_data.len() > USER_DATA_BYTES_MAX {
+        let text = "the user data exceeds 256 KiB; compress it with gzip";
+        return Err(Error::invalid(text).with_field("user_data"));
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -119,7 +119,7 @@ fn host_shutdown(word: &str) -> Result<HostShutdown, Error> {
         Error::invalid(format!(
             "`{}` is not a host shutdown policy; give stop, migrate-or-save or migrate-or-shut-down",
             excerpt(word)
-        ))
+        )).with_field("host_shutdown")
     })
 }
 
@@ -139,6 +139,7 @@ fn network(text: &str) -> Result<Option<Cidr>, Error> {
         _ => Err(Error::invalid(format!(
             "`{}` is not a migration network; give a subnet such as 10.1.0.0/24, or {NO_NETWORK}",
             excerpt(text)
-        ))),
+        ))
+        .with_field("migration_network")),
     }
 }

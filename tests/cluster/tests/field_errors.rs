@@ -41,6 +41,16 @@ async fn in_process_every_controller_names_the_wrong_field() -> Result<()> {
         (policy, json!({"schedule": "@daily", "vms": ["gone"]}), "vms"),
         ("POST /networks", json!({"name": "a b", "kind": "bridge", "bridge": "br0"}), "name"),
         ("POST /users", json!({"name": "ann", "password": "short"}), "password"),
+        (
+            "PATCH /vms/web",
+            json!({"changes": {"anti_affinity": {"groups": {"a b": "hard"}}}}),
+            "anti_affinity",
+        ),
+        ("PATCH /cluster", json!({"balance_threshold_percent": 500}), "balance_threshold_percent"),
+        ("PATCH /cluster", json!({"migration_network": "10.1.0.1"}), "migration_network"),
+        ("PATCH /cluster", json!({"quarantine_exits": 99_999}), "quarantine_exits"),
+        ("PATCH /cluster", json!({"quarantine_window_s": 0}), "quarantine_window_s"),
+        ("PATCH /cluster", json!({"quarantine_s": 0}), "quarantine_s"),
     ];
     for (index, (line, body, field)) in cases.into_iter().enumerate() {
         let rest = Rest::new(&cluster, 1 + index % 3)?.with_token(&token);

@@ -85,7 +85,7 @@ impl Policy {
                 "a balance threshold of {threshold}% is out of range; give {} to {}, or 0 for the default",
                 BALANCE_THRESHOLDS_PERCENT.start(),
                 BALANCE_THRESHOLDS_PERCENT.end()
-            )));
+            )).with_field("balance_threshold_percent"));
         }
         Ok(Self {
             return_after_drain: patch.return_after_drain.unwrap_or(self.return_after_drain),

@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 
 use bellwether_types::vm::{DiskSpec, Spec};
-use bellwether_types::{ClusterPatch, NodeId, RestartLimit, TaskId, VmId, VmPatch, VmRules};
+use bellwether_types::{
+    ClusterPatch, NodeId, RestartLimit, RuleError, TaskId, VmId, VmPatch, VmRules,
+};
 
 use super::planner;
 use crate::apply::{Applied, EventSubject};
@@ -192,7 +194,14 @@ impl State {
     pub(crate) fn set_cluster(&mut self, at: u64, patch: ClusterPatch) -> Applied {
         let mut settings = self.settings;
         settings.change(patch);
-        settings.validate().map_err(|error| Rejection::invalid(error.to_string()))?;
+        if let Err(error) = settings.validate() {
+            let field = match error {
+                RuleError::Exits(_) => "quarantine_exits",
+                RuleError::Period(s) if s == settings.quarantine_window_s => "quarantine_window_s",
+                _ => "quarantine_s",
+            };
+            return Err(Rejection::invalid(error.to_string()).with_field(field));
+        }
         if settings == self.settings {
             return Ok(Outcome::Unchanged);
         }
@@ -222,7 +231,19 @@ impl State {
         name: &str,
         rules: &VmRules,
     ) -> Result<(), Rejection> {
-        rules.validate().map_err(|error| Rejection::invalid(format!("VM {name}: {error}")))?;
+        if let Err(error) = rules.validate() {
+            let field = match error {
+                RuleError::Group(_) | RuleError::TooManyGroups(_) => "anti_affinity",
+                RuleError::PreferredTwice(_) => "preferred_owners",
+                RuleError::TooManyDependencies(_) => "start_after",
+                RuleError::Restarts(_) => "times",
+                RuleError::Period(_) => "period_s",
+                RuleError::Hours { .. } => "failback",
+                RuleError::Downtime(_) => "downtime_ms",
+                RuleError::Exits(_) => "quarantine_exits",
+            };
+            return Err(Rejection::invalid(format!("VM {name}: {error}")).with_field(field));
+        }
         self.check_nodes_known(name, &rules.preferred_owners.iter().copied().collect())?;
         if let Some(other) =
             rules.start_after.iter().find(|o| **o != id && !self.vms.contains_key(o))

@@ -239,8 +239,18 @@ function EditRules({ seen, nodes }: { seen: Seen; nodes: Node[] | undefined }) {
           </div>
         )}
         <div class="fields">
-          <TextField label="Hard anti-affinity groups" hint="Never on a node with another member." {...bind('hard')} />
-          <TextField label="Soft anti-affinity groups" hint="Apart from other members if possible." {...bind('soft')} />
+          <TextField
+            label="Hard anti-affinity groups"
+            hint="Never on a node with another member."
+            {...bind('hard')}
+            field="anti_affinity"
+          />
+          <TextField
+            label="Soft anti-affinity groups"
+            hint="Apart from other members if possible."
+            {...bind('soft')}
+            field="anti_affinity"
+          />
         </div>
       </Group>
       <Group title="Live migration">
