@@ -50,9 +50,33 @@ pub fn sum_up(overview: &mut v1::Overview) {
     };
 }
 
+/// Keeps the first `max` items. The consequences of incidents displace the other items only up to half of that.
+pub fn shorten(items: &mut Vec<v1::Attention>, max: usize) {
+    let others = items.iter().filter(|it| it.incident == 0).count();
+    let consequences_max = max.saturating_sub(others).max(max / 2);
+    let mut consequences = 0;
+    items.retain(|item| {
+        if item.incident == 0 {
+            return true;
+        }
+        consequences += 1;
+        consequences <= consequences_max
+    });
+    items.truncate(max);
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_consequences_of_a_large_incident_hide_no_other_problem() {
+        let item = |incident| v1::Attention { incident, ..Default::default() };
+        let mut items = vec![item(7); 500];
+        items.push(item(0));
+        shorten(&mut items, 100);
+        assert_eq!((items.len(), items[99].incident), (100, 0));
+    }
 
     #[test]
     fn only_what_no_visible_incident_explains_counts_as_a_problem() {

@@ -73,7 +73,7 @@ pub async fn overview(
     overview.incidents =
         incidents::current(controller, &Scope::with_rights(rights.clone(), Permission::VmView));
     incidents::sum_up(&mut overview);
-    overview.attention.truncate(ATTENTION_MAX);
+    incidents::shorten(&mut overview.attention, ATTENTION_MAX);
     Ok(overview)
 }
 

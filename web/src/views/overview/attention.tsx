@@ -9,6 +9,8 @@ import { Remedy } from './remedy';
 
 type Item = Schema<'Attention'>;
 
+/** The most items that the overview's reply has. */
+const ITEMS_MAX = 100;
 const ROWS = 6;
 
 function linkOf({ kind, name }: Item): string | false {
@@ -57,7 +59,7 @@ export function AwaitedRemedy({ items }: { items: Item[] }) {
   return item ? <RemedyOf item={item} /> : null;
 }
 
-function IncidentRow({ incident, items }: { incident: Incident; items: Item[] }) {
+function IncidentRow({ incident, items, isCut }: { incident: Incident; items: Item[]; isCut: boolean }) {
   return (
     <li class="incident">
       <Level level={incident.level} />
@@ -65,7 +67,7 @@ function IncidentRow({ incident, items }: { incident: Incident; items: Item[] })
         <span class="strong">{incidentTitle(incident)}.</span> {incidentText(incident)}
         {items.length > 0 && (
           <details>
-            <summary>{plural(items.length, 'consequence')}</summary>
+            <summary>{`${isCut ? 'At least ' : ''}${plural(items.length, 'consequence')}`}</summary>
             <ul class="list">
               {items.map((item) => (
                 <ItemRow key={item.text} item={item} />
@@ -89,7 +91,12 @@ export function Attention({ summary: { incidents, attention } }: { summary: Sche
   const { rows, pager } = usePage(
     [
       ...incidents.map((it) => (
-        <IncidentRow key={it.id} incident={it} items={attention.filter((item) => item.incident === it.id)} />
+        <IncidentRow
+          key={it.id}
+          incident={it}
+          items={attention.filter((item) => item.incident === it.id)}
+          isCut={attention.length >= ITEMS_MAX}
+        />
       )),
       ...attention.filter((item) => !item.incident).map((item) => <ItemRow key={item.text} item={item} />),
     ],

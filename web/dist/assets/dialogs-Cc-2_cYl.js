@@ -1,0 +1,1 @@
+export{n as CreateNetwork}from"./dialogs-Dcj8l6K1.js";

@@ -1,1 +1,0 @@
-export{n as WhatIf}from"./forecast-C3xWE03C.js";

@@ -1,1 +1,0 @@
-export{t as AddGrant}from"./grants-DZ25k5-T.js";

@@ -1,0 +1,1 @@
+export{t as AddGrant}from"./grants-7O97oPQV.js";

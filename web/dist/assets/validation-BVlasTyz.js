@@ -1,1 +1,0 @@
-export{n as Validation}from"./validation-7JKx9y1k.js";
