@@ -20,13 +20,14 @@ impl State {
         let (at, touched) = (command.at, command.change.vm(self));
         let may_delete_access =
             matches!(command.change, Change::Auth(_) | Change::Directory(_) | Change::Pool(_));
+        let awaited_nodes = self.awaits_nodes();
         let outcome = self.change_and_settle(at, touched, |state| state.change(command));
         if may_delete_access {
             self.forget_deleted_access();
         }
         self.resume_fills(at);
         self.forget_released_replica_disks();
-        self.report_missing_nodes(at);
+        self.lose_missing_nodes(at, awaited_nodes);
         self.settle_incidents(at);
         debug_assert!(self.invariants().is_ok(), "{:?}", self.invariants());
         outcome

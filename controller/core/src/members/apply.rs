@@ -390,12 +390,15 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Reports each node that went away as planned, or before a recovery, and is still away now that it is needed.
-    pub(crate) fn report_missing_nodes(&mut self, at: u64) {
-        if self.version < crate::version::INCIDENTS
-            || self.shutdown.cluster.is_some()
-            || self.is_recovering()
-        {
+    /// Whether a shutdown, a start or a recovery of the cluster is under way, during which nodes may be away.
+    pub(crate) fn awaits_nodes(&self) -> bool {
+        self.shutdown.cluster.is_some() || self.is_recovering()
+    }
+
+    /// Opens an incident for each node that was expected to be away, and is still away now that it is needed.
+    /// `were_awaited` is [`Self::awaits_nodes`] before this command. No warning has reported such nodes yet.
+    pub(crate) fn lose_missing_nodes(&mut self, at: u64, were_awaited: bool) {
+        if self.version < crate::version::INCIDENTS || self.awaits_nodes() {
             return;
         }
         let mut missing = Vec::new();
@@ -412,9 +415,11 @@ impl State {
         }
         for id in missing {
             self.lose_node(at, id, Loss { cause: IncidentCause::Unreachable, last_contact: None });
-            let name = self.node_name(id);
-            let text = format!("{name} has not come back, and is unreachable");
-            self.event(at, Level::Warn, EventSubject::node(&name), text);
+            if were_awaited {
+                let name = self.node_name(id);
+                let text = format!("{name} has not come back, and is unreachable");
+                self.event(at, Level::Warn, EventSubject::node(&name), text);
+            }
         }
     }
 
