@@ -38,6 +38,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "screen.proto",
         "viewer.proto",
         "task.proto",
+        "source_vm.proto",
         "transfer.proto",
         "diagnostics.proto",
         "managed_ceph.proto",
