@@ -17,11 +17,13 @@ mod error;
 mod extents;
 mod fetch;
 mod format;
+mod guest;
 mod job;
 mod ova;
 mod qemu;
 mod reconnect;
 mod resume;
+pub mod source_vm;
 mod unpack;
 
 pub use bellwether_image::Source;

@@ -8,36 +8,13 @@ use roxmltree::Node;
 use super::boot;
 use super::items::Item;
 use super::ovf::{NIC, all, attribute, disk_drives, field, of_types};
+use crate::guest::{Controller, Guest};
 
 /// Values of `ResourceType`.
 const SCSI_CONTROLLER: u64 = 6;
 const GRAPHICS_CONTROLLER: u64 = 24;
 /// The namespace of the element in which an export records the VM's virtual hardware.
 pub(super) const NAMESPACE: &str = "urn:bellwether:ovf:1";
-/// Substrings of the guest OS names, in VMware and VirtualBox, of Linux distributions with a host-only initramfs. Such
-/// an initramfs has only the drivers for the machine on which it was built. It is the default of dracut and mkinitcpio
-/// on these distributions.
-const HOST_ONLY_LINUX_NAMES: [&str; 16] = [
-    "centos",
-    "rhel",
-    "redhat",
-    "red hat",
-    "fedora",
-    "suse",
-    "sles",
-    "photon",
-    "rocky",
-    "alma",
-    "asianux",
-    "amazon",
-    "oraclelinux",
-    "oracle linux",
-    "oracle_",
-    "archlinux",
-];
-/// Substrings that identify a guest OS name from VMware or VirtualBox as Linux, in addition to those in
-/// `HOST_ONLY_LINUX_NAMES`.
-const LINUX_NAMES: [&str; 4] = ["linux", "ubuntu", "debian", "coreos"];
 
 /// The hardware of a VM besides its vCPUs and memory.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -61,26 +38,27 @@ impl Devices {
         if let Some(recorded) = Self::recorded(system) {
             return recorded;
         }
-        let os = operating_system(system);
-        let is_host_only = HOST_ONLY_LINUX_NAMES.iter().any(|name| os.contains(name));
-        let is_linux = is_host_only || LINUX_NAMES.iter().any(|name| os.contains(name));
-        // Whether a disk on this controller can be attached by virtio instead of SATA. That is unsafe for a guest whose
-        // initramfs has only the drivers of its original machine (`is_host_only`). Such a guest lacks virtio, but
-        // usually has AHCI, for its CD drive or built into the kernel.
+        let guest = Guest::named(&operating_system(system));
         let fits_virtio = |it: &Item<'_>| {
-            let is_scsi = it.resource_type() == Some(SCSI_CONTROLLER);
-            it.has_subtype("virtio") || (is_scsi && is_linux && !is_host_only)
+            let controller = if it.has_subtype("virtio") {
+                Controller::Virtio
+            } else if it.resource_type() == Some(SCSI_CONTROLLER) {
+                Controller::Scsi
+            } else {
+                Controller::Other
+            };
+            guest.disk_bus(controller) == DiskBus::Virtio
         };
         let needs_sata = disk_drives(system.document().root(), items).into_iter().any(|drive| {
             !drive.parent(items).is_some_and(|place| fits_virtio(&items[place]))
                 && !is_on_ovirt_virtio(system, drive)
         });
-        let needs_e1000 =
-            !is_linux && of_types(items, &[NIC]).any(|nic| !nic.has_subtype("virtio"));
+        let needs_e1000 = of_types(items, &[NIC])
+            .any(|nic| guest.nic_model(nic.has_subtype("virtio")) == NicModel::E1000);
         let hardware = Hardware {
             firmware: if boot::has_uefi(system) { Firmware::Uefi } else { Firmware::Bios },
             tpm: boot::has_tpm(system, items),
-            hyperv: os.contains("windows") || os.starts_with("win"),
+            hyperv: guest == Guest::Windows,
             ..Hardware::default()
         };
         let mut devices = Self {
@@ -134,12 +112,12 @@ impl Devices {
     }
 }
 
-/// Every name that the descriptor gives the operating system, in lower case.
+/// Every name that the descriptor gives the operating system.
 fn operating_system(system: Node<'_, '_>) -> String {
     let names = all(system, "OperatingSystemSection").flat_map(|section| {
         [attribute(section, "osType"), field(section, "OSType"), field(section, "Description")]
     });
-    Vec::from_iter(names.flatten()).join(" ").to_ascii_lowercase()
+    Vec::from_iter(names.flatten()).join(" ")
 }
 
 /// Whether oVirt attached this disk by virtio. oVirt gives a disk's bus as an attribute, and lists no controller for
