@@ -14,10 +14,16 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::held::HeldLock;
+use crate::ofd::{self, Mode};
 use crate::ownership::OWNER_CHANGED;
 use crate::reservation::{self, HeldLun, LunError, ReservationKey};
 use crate::retry;
 use crate::service::{Request, ask, ask_for_file, wire};
+
+/// QEMU holds a shared lock on the first of these bytes of an image that it may write, and on the second of one that
+/// nobody else may write (`RAW_LOCK_PERM_BASE` and `RAW_LOCK_SHARED_BASE` in its block/file-posix.c).
+const QEMU_WRITES: u32 = 101;
+const QEMU_FORBIDS_WRITES: u32 = 201;
 
 /// The IDs of the disk locks that the jailer holds for this process and that have reserved a LUN.
 static JAILERS_LUNS: Mutex<Vec<u64>> = Mutex::new(Vec::new());
@@ -132,6 +138,15 @@ impl DiskLock {
             JAILERS_LUNS.lock().push(number);
         }
         Ok(Self(Holder::Jailer(number)))
+    }
+
+    /// Keeps QEMU and VMMs from opening another product's image for writing, until the file is closed. Returns false if
+    /// QEMU has it open for writing, or if any program holds an exclusive lock. Other callers and a QEMU that only reads,
+    /// such as that of a linked clone, do not conflict. A jailed VMM may not call this.
+    pub fn exclude_writers(file: &File) -> io::Result<bool> {
+        Ok(ofd::try_lock(file, Mode::SharedByte(QEMU_FORBIDS_WRITES))?
+            && !ofd::is_locked(file, Mode::Byte(QEMU_WRITES))?
+            && !ofd::is_locked(file, Mode::Read)?)
     }
 
     /// The LUNs that the disk locks of this process have reserved.

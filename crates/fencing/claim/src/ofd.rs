@@ -19,6 +19,8 @@ pub(crate) enum Mode {
     Read,
     /// Exclusive, on the byte at this offset. It therefore also conflicts with every whole-file lock.
     Byte(u32),
+    /// Shared, on the byte at this offset.
+    SharedByte(u32),
 }
 
 /// Tries to lock the file. Returns false if another open file holds a conflicting lock.
@@ -49,7 +51,7 @@ pub(crate) fn is_locked(file: &File, mode: Mode) -> io::Result<bool> {
 fn lock_type(mode: Mode) -> libc::c_int {
     match mode {
         Mode::Write | Mode::Byte(_) => libc::F_WRLCK,
-        Mode::Read => libc::F_RDLCK,
+        Mode::Read | Mode::SharedByte(_) => libc::F_RDLCK,
     }
 }
 
@@ -61,7 +63,7 @@ fn fcntl(
     mode: Mode,
 ) -> io::Result<libc::c_short> {
     let (l_start, l_len) = match mode {
-        Mode::Byte(offset) => (offset.into(), 1),
+        Mode::Byte(offset) | Mode::SharedByte(offset) => (offset.into(), 1),
         // Length 0: to the end, however far the file grows.
         Mode::Write | Mode::Read => (0, 0),
     };
