@@ -81,7 +81,7 @@ const VHD_TYPE_FIXED: u32 = 2;
 const TAR_NAME_BYTES: usize = 100;
 
 impl Foreign {
-    /// The only format besides raw that this crate can read.
+    /// The only format besides raw that a VM can use.
     pub const QCOW2: Self = image("qcow2", "qcow2");
 
     /// Identifies a file by its first bytes. `None` if they may be those of a raw disk.

@@ -105,7 +105,7 @@ pub struct Header {
 
 impl Header {
     /// Reads the header, and refuses an image that this crate cannot read.
-    pub fn read(file: &File, file_bytes: u64) -> Result<Self, ImageError> {
+    pub fn read(file: &File, file_bytes: u64, may_have_backing: bool) -> Result<Self, ImageError> {
         let mut bytes = [0; BYTES_V3 + 8];
         let there = (bytes.len() as u64).min(file_bytes) as usize;
         file.read_exact_at(&mut bytes[..there], 0)?;
@@ -122,7 +122,7 @@ impl Header {
         if u32_at(&bytes, 32) != 0 {
             return Err(ImageError::Encrypted);
         }
-        if u64_at(&bytes, 8) != 0 {
+        if u64_at(&bytes, 8) != 0 && !may_have_backing {
             return Err(backing(file, u64_at(&bytes, 8), u32_at(&bytes, 16)));
         }
         let header = Self {

@@ -19,7 +19,8 @@ use rustix::fs::{SeekFrom as Place, seek};
 use rustix::io::Errno;
 
 use crate::header::{ImageError, SECTOR_BYTES};
-use crate::{Foreign, LAYOUT_BYTES, Qcow2, Stretch, described_bytes};
+use crate::vhdx::Vhdx;
+use crate::{Foreign, Joined, LAYOUT_BYTES, Qcow2, Stretch, described_bytes};
 
 /// The size of one read.
 const PIECE_BYTES: u64 = 1 << 20;
@@ -69,6 +70,8 @@ pub struct Imported {
 pub enum Source {
     Raw { file: File, bytes: u64 },
     Qcow2(Qcow2),
+    Vhdx(Vhdx),
+    Joined(Joined),
 }
 
 impl Source {
@@ -111,22 +114,18 @@ impl Source {
         match self {
             Self::Raw { bytes, .. } => *bytes,
             Self::Qcow2(image) => image.bytes(),
+            Self::Vhdx(image) => image.bytes(),
+            Self::Joined(parts) => parts.bytes(),
         }
     }
 
     /// The extent of data or of zeroes that begins at `from`, which must be within the disk.
     pub fn stretch(&self, from: u64) -> io::Result<Stretch> {
-        let (file, bytes) = match self {
-            Self::Qcow2(image) => return Ok(image.stretch(from)?),
-            Self::Raw { file, bytes } => (file, *bytes),
-        };
-        match seek(file, Place::Data(from)) {
-            Ok(start) if start > from => Ok(Stretch { end: start, is_data: false }),
-            Ok(_) => Ok(Stretch { end: seek(file, Place::Hole(from))?.min(bytes), is_data: true }),
-            Err(Errno::NXIO) => Ok(Stretch { end: bytes, is_data: false }),
-            // Block devices do not support seeking to holes.
-            Err(Errno::INVAL) => Ok(Stretch { end: bytes, is_data: true }),
-            Err(error) => Err(error.into()),
+        match self {
+            Self::Raw { file, bytes } => raw_stretch(file, from, *bytes),
+            Self::Qcow2(image) => Ok(image.stretch(from)?),
+            Self::Vhdx(image) => image.stretch(from),
+            Self::Joined(parts) => parts.stretch(from),
         }
     }
 
@@ -135,7 +134,21 @@ impl Source {
         match self {
             Self::Raw { file, .. } => file.read_exact_at(into, offset),
             Self::Qcow2(image) => image.read_exact_at(into, offset),
+            Self::Vhdx(image) => image.read_exact_at(into, offset),
+            Self::Joined(parts) => parts.read_exact_at(into, offset),
         }
+    }
+}
+
+/// The extent of a file that begins at `from`, cut off at `end`.
+pub(crate) fn raw_stretch(file: &File, from: u64, end: u64) -> io::Result<Stretch> {
+    match seek(file, Place::Data(from)) {
+        Ok(start) if start > from => Ok(Stretch { end: start.min(end), is_data: false }),
+        Ok(_) => Ok(Stretch { end: seek(file, Place::Hole(from))?.min(end), is_data: true }),
+        Err(Errno::NXIO) => Ok(Stretch { end, is_data: false }),
+        // Block devices do not support seeking to holes.
+        Err(Errno::INVAL) => Ok(Stretch { end, is_data: true }),
+        Err(error) => Err(error.into()),
     }
 }
 

@@ -10,6 +10,9 @@
 //! header   parses the qcow2 header and refuses unsupported images
 //! qcow2    maps disk offsets to the file, and reads them
 //! packed   compressed clusters
+//! vhdx     reads the disks of Hyper-V, for the import of its VMs
+//! parent   the disk below an image that holds only changes
+//! joined   a disk that consists of ranges of raw files
 //! import   converts an image to a raw disk
 //! ```
 //!
@@ -20,13 +23,17 @@
 mod foreign;
 mod header;
 mod import;
+mod joined;
 mod layout;
 mod packed;
+mod parent;
 mod qcow2;
+pub mod vhdx;
 
 pub use foreign::{Foreign, other_format};
 pub use header::{ImageError, Packing};
 pub use import::{Import, ImportError, Imported, Source, check_complete, identify};
+pub use joined::Joined;
 pub use layout::{LAYOUT_BYTES, described_bytes, is_cd};
 pub use packed::unpack as unpack_cluster;
 pub use qcow2::Qcow2;

@@ -3,7 +3,7 @@
 //! ```text
 //! byte of the disk:  | number in L1 | number in L2 | byte of the cluster |
 //!                          |               |
-//! header --> L1 table --> L2 table --> cluster: plain, compressed, or none (zeroes)
+//! header --> L1 table --> L2 table --> cluster: plain, compressed, zeroes, or none (the parent's)
 //! ```
 //!
 //! The tables are not kept in memory: entries are read on demand, through the host's page cache. So memory use does
@@ -15,9 +15,10 @@ use std::os::unix::fs::FileExt;
 
 use parking_lot::Mutex;
 
-use crate::Stretch;
 use crate::header::{ENTRY_BITS, Header, ImageError, SECTOR_BYTES};
 use crate::packed::{Unpacked, unpack};
+use crate::parent::Parent;
+use crate::{Source, Stretch};
 
 /// The cluster's offset in an L1 or L2 entry.
 const OFFSET_MASK: u64 = 0x00ff_ffff_ffff_fe00;
@@ -33,6 +34,7 @@ pub struct Qcow2 {
     file_bytes: u64,
     header: Header,
     unpacked: Mutex<Unpacked>,
+    parent: Parent,
 }
 
 /// The location in the image of one byte of the disk.
@@ -40,6 +42,8 @@ pub struct Qcow2 {
 enum Found {
     /// The disk is zero up to the offset `end`, and perhaps further.
     Zeroes { end: u64 },
+    /// The image has no cluster up to the offset `end`.
+    Unallocated { end: u64 },
     /// The cluster is stored uncompressed at the file offset `place`.
     Plain { place: u64 },
     /// The cluster is stored compressed, in `len` bytes at the file offset `place`.
@@ -48,11 +52,25 @@ enum Found {
 
 impl Qcow2 {
     /// Reads the header, and refuses an image that cannot be read as one disk from one file.
-    pub fn open(mut file: File) -> Result<Self, ImageError> {
+    pub fn open(file: File) -> Result<Self, ImageError> {
+        Self::open_with(file, false)
+    }
+
+    /// Like [`Self::open`], but accepts an image that names a backing file. The caller must find and add that parent.
+    pub fn open_layer(file: File) -> Result<Self, ImageError> {
+        Self::open_with(file, true)
+    }
+
+    #[must_use]
+    pub fn with_parent(self, parent: Source) -> Self {
+        Self { parent: Parent::new(parent), ..self }
+    }
+
+    fn open_with(mut file: File, may_have_backing: bool) -> Result<Self, ImageError> {
         // The metadata of a block device gives its length as 0.
         let file_bytes = file.seek(SeekFrom::End(0))?;
-        let header = Header::read(&file, file_bytes)?;
-        Ok(Self { file, file_bytes, header, unpacked: Mutex::default() })
+        let header = Header::read(&file, file_bytes, may_have_backing)?;
+        Ok(Self { file, file_bytes, header, unpacked: Mutex::default(), parent: Parent::default() })
     }
 
     /// The size of the disk.
@@ -71,7 +89,7 @@ impl Qcow2 {
             let found = self.find(offset)?;
             let len = (self.end_of(found, offset) - offset).min(rest.len() as u64) as usize;
             let (here, after) = rest.split_at_mut(len);
-            self.read_found(found, here, offset & (self.header.cluster_bytes() - 1))?;
+            self.read_found(found, here, offset)?;
             (rest, offset) = (after, offset + len as u64);
         }
         Ok(())
@@ -80,14 +98,18 @@ impl Qcow2 {
     /// The extent of data or of zeroes that begins at `from`, which must be within the disk.
     pub fn stretch(&self, from: u64) -> Result<Stretch, ImageError> {
         let found = self.find(from)?;
-        let is_data = !matches!(found, Found::Zeroes { .. });
-        Ok(Stretch { end: self.end_of(found, from).min(self.bytes()), is_data })
+        let end = self.end_of(found, from).min(self.bytes());
+        match found {
+            Found::Unallocated { .. } => Ok(self.parent.stretch(from, end)?),
+            Found::Zeroes { .. } => Ok(Stretch { end, is_data: false }),
+            Found::Plain { .. } | Found::Packed { .. } => Ok(Stretch { end, is_data: true }),
+        }
     }
 
     /// The disk offset up to which the mapping `found` is valid. `found` is the result of looking up `offset`.
     fn end_of(&self, found: Found, offset: u64) -> u64 {
         match found {
-            Found::Zeroes { end } => end,
+            Found::Zeroes { end } | Found::Unallocated { end } => end,
             _ => end_of_block(offset, self.header.cluster_bits),
         }
     }
@@ -97,7 +119,7 @@ impl Qcow2 {
         let cluster = offset >> cluster_bits;
         let entry = self.entry(self.header.l1_offset, cluster >> l2_bits)?;
         let Some(table) = self.place(entry)? else {
-            return Ok(Found::Zeroes { end: end_of_block(offset, cluster_bits + l2_bits) });
+            return Ok(Found::Unallocated { end: end_of_block(offset, cluster_bits + l2_bits) });
         };
         let entry = self.entry(table, cluster & ((1 << l2_bits) - 1))?;
         if entry & QCOW_OFLAG_COMPRESSED != 0 {
@@ -106,6 +128,7 @@ impl Qcow2 {
         let is_zero = self.header.has_zero_mark && entry & QCOW_OFLAG_ZERO != 0;
         match self.place(if is_zero { entry & !QCOW_OFLAG_ZERO } else { entry })? {
             Some(place) if !is_zero => Ok(Found::Plain { place }),
+            None if !is_zero => Ok(Found::Unallocated { end: end_of_block(offset, cluster_bits) }),
             _ => Ok(Found::Zeroes { end: end_of_block(offset, cluster_bits) }),
         }
     }
@@ -143,9 +166,11 @@ impl Qcow2 {
         }
     }
 
-    /// Reads from one cluster, starting at the offset `within` in that cluster.
-    fn read_found(&self, found: Found, into: &mut [u8], within: u64) -> io::Result<()> {
+    /// Reads from one cluster, starting at the disk offset `offset`.
+    fn read_found(&self, found: Found, into: &mut [u8], offset: u64) -> io::Result<()> {
+        let within = offset & (self.header.cluster_bytes() - 1);
         match found {
+            Found::Unallocated { .. } => self.parent.read_exact_at(into, offset)?,
             Found::Zeroes { .. } => into.fill(0),
             Found::Plain { place } => self.file.read_exact_at(into, place + within)?,
             Found::Packed { place, len } => {
