@@ -8,6 +8,7 @@ mod companions;
 mod complete;
 mod differencing;
 mod qcow2;
+mod survey;
 mod vmdk;
 
 use std::fs::File;
@@ -20,6 +21,7 @@ use serde_json::{Value, json};
 
 pub use self::companions::Companions;
 pub(crate) use self::companions::Package;
+pub(crate) use self::survey::{Layer, Reference, Survey};
 use crate::job::{length, read_at};
 use crate::qemu::Qemu;
 use crate::{BYTES_MAX, Error, Format, Job};
@@ -50,8 +52,17 @@ impl Image {
             }
         };
         let file = open().map_err(|source| Error::Open { path: path.to_owned(), source })?;
+        Ok(Self::at(path, file))
+    }
+
+    /// Wraps the file that was opened at `path`.
+    pub(crate) fn at(path: &Path, file: File) -> Self {
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        Ok(Self { file, name, directory: path.parent().map(Path::to_owned) })
+        Self { file, name, directory: path.parent().map(Path::to_owned) }
+    }
+
+    pub(crate) fn path(&self) -> PathBuf {
+        self.directory.as_deref().unwrap_or(Path::new("")).join(&self.name)
     }
 
     /// Wraps an open file that has no directory, such as a download.
@@ -103,6 +114,10 @@ impl Image {
         Error::invalid(&self.name, reason)
     }
 
+    fn endless(&self) -> Error {
+        self.invalid(format!("is in a backing chain that loops or has over {LINKS_MAX} images"))
+    }
+
     fn is_device(&self) -> bool {
         self.file.metadata().is_ok_and(|it| it.file_type().is_block_device())
     }
@@ -135,8 +150,7 @@ impl Walk<'_> {
         depth: usize,
     ) -> Result<(Value, u64), Error> {
         if depth > LINKS_MAX {
-            let reason = format!("is in a backing chain that loops or has over {LINKS_MAX} images");
-            return Err(image.invalid(reason));
+            return Err(image.endless());
         }
         let mut node = json!({ "driver": format.driver(), "backing": null });
         differencing::refuse(self.job, image, format)?;

@@ -36,12 +36,31 @@ pub enum Error {
     UnknownSize,
     #[error("`{file}` needs the {role} `{}`, which was not listed with --with", path.display())]
     Unlisted { file: String, role: &'static str, path: PathBuf },
+    /// A file that the description of a VM names is not below any of the directories.
+    #[error(
+        "the file `{}` of the disk `{}` is not below {}",
+        excerpt(file),
+        excerpt(disk),
+        listed(directories)
+    )]
+    DiskNotFound { disk: String, file: String, directories: Vec<PathBuf> },
+    /// `sign` is a clause that says what shows it.
+    #[error("the source VM may be running: {sign}")]
+    SourceRuns { sign: String, remedy: &'static str },
     #[error("qemu-img is not installed")]
     NoQemuImg,
     #[error("qemu-img failed: {0}")]
     QemuImg(String),
     #[error("cancelled")]
     Cancelled,
+}
+
+/// Names directories, after the word "below".
+pub(crate) fn listed(directories: &[PathBuf]) -> String {
+    if directories.is_empty() {
+        return "any given directory".into();
+    }
+    Vec::from_iter(directories.iter().map(|it| format!("`{}`", it.display()))).join(" or ")
 }
 
 impl Error {
@@ -83,6 +102,10 @@ impl Error {
                 "if that file belongs to this image, add `--with {}`; its contents become part of the disk",
                 shell_word(path)
             ),
+            Self::DiskNotFound { .. } => {
+                "give the directory that holds it with --disk-dir (symbolic links below a directory are not followed)".into()
+            }
+            Self::SourceRuns { remedy, .. } => (*remedy).into(),
             _ => return None,
         })
     }

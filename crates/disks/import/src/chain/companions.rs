@@ -5,6 +5,7 @@ use std::fs::Metadata;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use bellwether_types::text::excerpt;
 
@@ -16,6 +17,16 @@ pub struct Companions {
     files: Vec<Image>,
     /// Set if the files belong to an appliance. They are then looked up only by their names within the appliance.
     package: Option<Package>,
+    /// The names that have already been resolved.
+    links: Vec<Link>,
+}
+
+/// The file that the image at `from` refers to as `name`.
+#[derive(Debug)]
+struct Link {
+    from: PathBuf,
+    name: Vec<u8>,
+    to: Arc<Image>,
 }
 
 /// The two forms of an appliance.
@@ -40,11 +51,16 @@ impl Companions {
     /// Opens the files that the user listed.
     pub fn open(paths: &[PathBuf]) -> Result<Self, Error> {
         let files = paths.iter().map(|path| Image::open(path)).collect::<Result<_, _>>()?;
-        Ok(Self { files, package: None })
+        Ok(Self { files, package: None, links: Vec::new() })
     }
 
     pub(crate) const fn of(package: Package, files: Vec<Image>) -> Self {
-        Self { files, package: Some(package) }
+        Self { files, package: Some(package), links: Vec::new() }
+    }
+
+    /// Allows `to` as the file that `from` refers to as `name`.
+    pub(super) fn link(&mut self, from: &Image, name: &[u8], to: Arc<Image>) {
+        self.links.push(Link { from: from.path(), name: name.to_vec(), to });
     }
 
     /// The file with this name; `None` if no file or more than one has it.
@@ -72,6 +88,10 @@ impl Companions {
         role: &'static str,
         name: &[u8],
     ) -> Result<&Image, Error> {
+        if let Some(link) = self.links.iter().find(|it| it.name == name && it.from == image.path())
+        {
+            return Ok(&link.to);
+        }
         let text = String::from_utf8_lossy(name);
         let refuse =
             |why: &str| image.invalid(format!("names the {role} `{}`, {why}", excerpt(&text)));

@@ -8,6 +8,7 @@ use crate::{Error, Format};
 /// The largest cluster size. The header, its extensions and the backing file's name are all in the first cluster.
 const CLUSTER_BYTES_MAX: u64 = 2 << 20;
 const HEADER_BYTES_V2: usize = 72;
+const FEATURE_DIRTY: usize = 1;
 const FEATURE_EXTERNAL_DATA: usize = 1 << 2;
 const EXTENSION_END: usize = 0;
 const EXTENSION_BACKING_FORMAT: usize = 0xe279_2aca;
@@ -16,6 +17,8 @@ const EXTENSION_DATA_FILE: usize = 0x4441_5441;
 pub(super) struct Names {
     pub backing: Option<Backing>,
     pub data_file: Option<Vec<u8>>,
+    /// With lazy refcounts, QEMU sets this mark from the first allocation until it closes the image.
+    pub is_dirty: bool,
 }
 
 pub(super) fn names(image: &Image) -> Result<Names, Error> {
@@ -41,11 +44,16 @@ pub(super) fn names(image: &Image) -> Result<Names, Error> {
         [] => None,
         name => Some(Backing { name: name.to_vec(), format: format.transpose()? }),
     };
-    Ok(Names { backing, data_file: header.data_file.map(<[u8]>::to_vec) })
+    Ok(Names {
+        backing,
+        data_file: header.data_file.map(<[u8]>::to_vec),
+        is_dirty: header.is_dirty,
+    })
 }
 
 struct Header<'a> {
     is_encrypted: bool,
+    is_dirty: bool,
     /// The name of the backing file; empty if there is none.
     backing: &'a [u8],
     backing_format: Option<&'a [u8]>,
@@ -79,6 +87,7 @@ impl<'a> Header<'a> {
         }
         Some(Self {
             is_encrypted: number(32, 4)? != 0,
+            is_dirty: features & FEATURE_DIRTY != 0,
             backing,
             backing_format,
             data_file: (features & FEATURE_EXTERNAL_DATA != 0).then_some(data_file),

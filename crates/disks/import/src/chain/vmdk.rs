@@ -12,13 +12,16 @@ const DESCRIPTOR_BYTES_MAX: u64 = 1 << 20;
 const EXTENTS_MAX: usize = 400;
 /// The content ID that stands for no parent.
 const NO_CID: u32 = u32::MAX;
+const ENCRYPTED: &str = "is encrypted; decrypt the VM in VMware first";
 const FLAT_KINDS: [&str; 2] = ["FLAT", "VMFS"];
 const SPARSE_KINDS: [&str; 3] = ["SPARSE", "VMFSSPARSE", "SESPARSE"];
 
 pub(super) struct Descriptor {
-    cid: u32,
-    parent_cid: u32,
+    pub cid: u32,
+    pub parent_cid: u32,
     parent: Vec<u8>,
+    /// The capacity of a sparse file that holds its own data.
+    own_sectors: u64,
     /// Empty for a sparse file that holds its own data. `qemu-img` ignores the extent lines of such a file.
     pub extents: Vec<Extent>,
 }
@@ -35,6 +38,7 @@ pub(super) struct Extent {
 struct Layout {
     offset: u64,
     holds_data: bool,
+    sectors: u64,
 }
 
 impl Layout {
@@ -50,20 +54,30 @@ impl Layout {
             Some(b"KDMV") => Self {
                 offset: number(28).saturating_mul(SECTOR_BYTES),
                 holds_data: number(12) != 0,
+                sectors: number(12),
             },
-            Some(b"COWD") => Self { offset: SECTOR_BYTES, holds_data: true },
-            _ => Self { offset: 0, holds_data: false },
+            Some(b"COWD") => Self {
+                offset: SECTOR_BYTES,
+                holds_data: true,
+                sectors: number(12) & u64::from(u32::MAX),
+            },
+            _ => Self { offset: 0, holds_data: false, sectors: 0 },
         })
     }
 }
 
 impl Descriptor {
     pub fn read(image: &Image) -> Result<Self, Error> {
-        let Layout { offset, holds_data } = Layout::of(image)?;
+        let Layout { offset, holds_data, sectors } = Layout::of(image)?;
         let bytes = image.read(offset.min(i64::MAX as u64), DESCRIPTOR_BYTES_MAX)?;
         let text = bytes.split(|byte| *byte == 0).next().unwrap_or_default();
-        let mut found =
-            Self { cid: NO_CID, parent_cid: NO_CID, parent: Vec::new(), extents: Vec::new() };
+        let mut found = Self {
+            cid: NO_CID,
+            parent_cid: NO_CID,
+            parent: Vec::new(),
+            own_sectors: sectors,
+            extents: Vec::new(),
+        };
         for line in text.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii) {
             let words = String::from_utf8_lossy(line);
             let (key, value) = words.split_once(['=', ' ', '\t']).unwrap_or_default();
@@ -73,6 +87,10 @@ impl Descriptor {
                 "CID" => found.cid = cid,
                 "parentCID" => found.parent_cid = cid,
                 "parentFileNameHint" => found.parent = quoted(line).unwrap_or_default().to_vec(),
+                "encryption.keySafe" | "encryption.data" => return Err(image.invalid(ENCRYPTED)),
+                "ddb.iofilters" if value.contains("vmwarevmcrypt") => {
+                    return Err(image.invalid(ENCRYPTED));
+                }
                 // Refuse an extent line that cannot be parsed. `qemu-img` would skip it, which would shift the data of
                 // all later extents.
                 "RW" | "RDONLY" | "NOACCESS" if !holds_data => {
@@ -89,6 +107,21 @@ impl Descriptor {
             return Err(image.invalid(reason));
         }
         Ok(found)
+    }
+
+    /// The size of the disk.
+    pub fn bytes(&self) -> u64 {
+        let own_bytes = self.own_sectors.saturating_mul(SECTOR_BYTES);
+        self.extents.iter().map(Extent::bytes).fold(own_bytes, u64::saturating_add)
+    }
+
+    /// Whether the disk consists only of ranges of raw files.
+    pub fn is_flat(&self) -> bool {
+        !self.extents.is_empty() && self.extents.iter().all(|it| FLAT_KINDS.contains(&it.kind))
+    }
+
+    pub fn has_parent_cid(&self) -> bool {
+        self.parent_cid != NO_CID
     }
 
     pub fn backing(&self) -> Option<Backing> {
@@ -128,11 +161,20 @@ impl Extent {
         })
     }
 
+    pub fn bytes(&self) -> u64 {
+        self.sectors.saturating_mul(SECTOR_BYTES)
+    }
+
+    /// Where a flat extent begins in its file.
+    pub fn offset(&self) -> u64 {
+        self.offset_sectors.saturating_mul(SECTOR_BYTES)
+    }
+
     /// Checks the file of this extent. Refuses a sparse file that refers to further files. Also refuses a file that is
     /// too short, because `qemu-img` would pad it with zeros.
     pub fn check(&self, job: &Job, file: &Image) -> Result<(), Error> {
         if FLAT_KINDS.contains(&self.kind) {
-            let end = self.offset_sectors.saturating_add(self.sectors).saturating_mul(SECTOR_BYTES);
+            let end = self.offset().saturating_add(self.bytes());
             if file.read((end - 1).min(i64::MAX as u64), 1)?.is_empty() {
                 return Err(file.invalid("is shorter than its descriptor says; copy it again"));
             }

@@ -1,10 +1,10 @@
 //! What the readers of all products share. `crate::guest` chooses the bus of a disk and the model of a NIC.
 
 use bellwether_proto::v1;
+use bellwether_types::spec::VCPUS_MAX;
 use bellwether_types::text::{excerpt, shorten};
-use bellwether_types::vm::{
-    BootDevice, DISKS_MAX, DiskBus, Display, Firmware, Hardware, Mac, NICS_MAX, NicModel, VCPUS_MAX,
-};
+use bellwether_types::vm::{BootDevice, DiskBus, Display, Firmware, Hardware, NicModel};
+use bellwether_types::{DISKS_MAX, Mac, NICS_MAX};
 use uuid::Uuid;
 
 use crate::Devices;

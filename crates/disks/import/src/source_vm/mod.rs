@@ -4,6 +4,7 @@
 //! file that is no description is an error. A VM that cannot be imported is not: it has `blockers`.
 
 mod common;
+mod disks;
 mod encoding;
 
 use std::path::Path;
@@ -11,6 +12,7 @@ use std::path::Path;
 use bellwether_input::has_extension;
 use bellwether_proto::v1;
 
+pub use self::disks::SourceDisks;
 use crate::Error;
 
 /// The size of the largest description.

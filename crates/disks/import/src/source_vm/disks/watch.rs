@@ -1,0 +1,119 @@
+//! Notices that a source VM runs, or that it has written to a file.
+
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::sync::Arc;
+
+use bellwether_broker::fs::{self, Entry, Kind, Stat};
+use bellwether_claim::DiskLock;
+use bellwether_input::has_extension;
+
+use crate::job::length;
+use crate::{Error, Image};
+
+const SHUT_DOWN: &str = "shut the VM down, and keep it off until the import has finished";
+
+/// A locked file of a source disk, and its state when it was opened.
+pub(super) struct Watched {
+    pub image: Arc<Image>,
+    /// Whether the source VM writes this file when it runs. Other VMs may be running on the files below those.
+    pub is_top: bool,
+    stat: Stat,
+    bytes: u64,
+}
+
+impl Watched {
+    pub fn new(image: Arc<Image>, is_top: bool) -> Result<Self, Error> {
+        let path = image.path();
+        let failed = |source: io::Error| Error::Open { path: path.clone(), source };
+        let stat = fs::fresh_stat(&path).map_err(failed)?;
+        let opened = image.file.metadata().map_err(failed)?;
+        if opened.ino() != stat.inode || !matches!(stat.kind, Kind::File | Kind::BlockDevice) {
+            return Err(changed(&path));
+        }
+        if fs::stat(path.with_added_extension("restoring")).is_ok() {
+            return Err(image.invalid(
+                "is still being filled from a backup or an image; let its VM run until that is done",
+            ));
+        }
+        let bytes = length(&image.file).map_err(failed)?;
+        let watched = Self { image, is_top, stat, bytes };
+        watched.check_stopped()?;
+        Ok(watched)
+    }
+
+    pub fn is_same_file(&self, other: &Self) -> bool {
+        identity(&self.stat) == identity(&other.stat)
+    }
+
+    pub fn stored_bytes(&self) -> u64 {
+        if self.stat.is_file() { self.stat.allocated_bytes } else { self.bytes }
+    }
+
+    /// A text that is the same on every host, and that changes when a regular file is written.
+    pub fn version(&self) -> String {
+        if self.stat.is_file() { version(&self.stat) } else { format!("{};", self.bytes) }
+    }
+
+    pub fn check_unchanged(&self) -> Result<(), Error> {
+        let path = self.image.path();
+        let now = match fs::fresh_stat(&path) {
+            Ok(now) => now,
+            Err(error) if error.kind() == ErrorKind::NotFound => return Err(changed(&path)),
+            Err(source) => return Err(Error::Open { path, source }),
+        };
+        let is_written = self.stat.is_file() && version(&now) != version(&self.stat);
+        if is_written || identity(&now) != identity(&self.stat) {
+            return Err(changed(&path));
+        }
+        self.check_stopped()
+    }
+
+    fn check_stopped(&self) -> Result<(), Error> {
+        let path = self.image.path();
+        // An error means that the file system has no locks. The other signs remain.
+        if matches!(DiskLock::exclude_writers(&self.image.file), Ok(false)) {
+            let sign = format!("another program has locked `{}` for writing", path.display());
+            return Err(Error::SourceRuns { sign, remedy: SHUT_DOWN });
+        }
+        if self.is_top && has_extension(&path, "vmdk") {
+            check_no_vmware_files(fs::parent(&path))?;
+        }
+        Ok(())
+    }
+}
+
+/// What is equal for two paths of one file or one block device.
+pub(super) fn identity(stat: &Stat) -> (u64, u64) {
+    if stat.is_file() { (stat.device, stat.inode) } else { (stat.rdev, 0) }
+}
+
+fn version(stat: &Stat) -> String {
+    format!("{} {}.{};", stat.bytes, stat.modified_s, stat.modified_ns)
+}
+
+fn changed(path: &Path) -> Error {
+    let sign = format!("`{}` has changed during the import", path.display());
+    Error::SourceRuns { sign, remedy: SHUT_DOWN }
+}
+
+fn check_no_vmware_files(directory: &Path) -> Result<(), Error> {
+    let entries = fs::read_dir(directory)
+        .map_err(|source| Error::Open { path: directory.to_owned(), source })?;
+    let Some(entry) = entries.iter().find(|entry| shows_running_vmware(entry)) else {
+        return Ok(());
+    };
+    Err(Error::SourceRuns {
+        sign: format!("`{}` exists", directory.join(&entry.name).display()),
+        remedy: "shut the VM down, and close it in VMware; if it is off and this was left by a crash or a copy, remove it",
+    })
+}
+
+/// Workstation locks with `NAME.lck` directories. ESXi has a swap file, and on NFS it locks with `.lck-ID` files.
+fn shows_running_vmware(entry: &Entry) -> bool {
+    let name = Path::new(&entry.name);
+    (entry.is_dir && has_extension(name, "lck"))
+        || has_extension(name, "vswp")
+        || entry.name.as_encoded_bytes().starts_with(b".lck-")
+}
