@@ -6,6 +6,9 @@
 mod common;
 mod disks;
 mod encoding;
+mod kvm;
+mod libvirt;
+mod proxmox;
 
 use std::path::Path;
 
@@ -22,7 +25,7 @@ pub const DESCRIPTION_BYTES_MAX: usize = 256 << 10;
 type Reader = fn(&str, &str) -> Result<v1::SourceVm, Error>;
 
 /// The reader for each extension.
-const READERS: &[(&str, Reader)] = &[];
+const READERS: &[(&str, Reader)] = &[("conf", proxmox::read), ("xml", libvirt::read)];
 
 /// Whether the file's extension, in any letter case, is that of another product's description of a VM.
 pub fn is_description(path: &Path) -> bool {

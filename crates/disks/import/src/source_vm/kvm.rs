@@ -1,0 +1,155 @@
+//! What the readers of Proxmox VE and libvirt share, because both run their VMs in QEMU.
+
+use bellwether_proto::v1;
+use bellwether_types::text::excerpt;
+use bellwether_types::vm::DiskBus;
+
+use super::common::listed;
+use crate::guest::{Controller, Guest};
+
+const VLAN_MAX: usize = 4094;
+
+/// What QEMU attached a disk to.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Attachment {
+    VirtioBlk,
+    VirtioScsi,
+    EmulatedScsi,
+    Other,
+}
+
+impl Attachment {
+    /// The bus that the guest needs here. An initramfs that is built in QEMU has all virtio drivers, but Windows has
+    /// separate boot drivers for virtio-scsi and virtio-blk.
+    pub(super) fn bus(self, guest: Guest) -> DiskBus {
+        guest.disk_bus(match self {
+            Self::VirtioBlk => Controller::Virtio,
+            Self::VirtioScsi if guest.is_linux() => Controller::Virtio,
+            Self::VirtioScsi | Self::EmulatedScsi => Controller::Scsi,
+            Self::Other => Controller::Other,
+        })
+    }
+}
+
+/// Notes that the disks with these labels, which were on neither virtio-blk nor SATA, are now on one of them.
+pub(super) fn note_new_buses(vm: &mut v1::SourceVm, labels: &[String]) {
+    let mut on_virtio = Vec::new();
+    let mut on_sata = Vec::new();
+    for disk in vm.disks.iter().filter(|disk| labels.contains(&disk.label)) {
+        if disk.bus == DiskBus::Virtio.as_str() {
+            on_virtio.push(disk.label.clone());
+        } else {
+            on_sata.push(disk.label.clone());
+        }
+    }
+    if !on_virtio.is_empty() {
+        vm.differences.push(format!(
+            "the bus of {} becomes virtio-blk, so /dev/sda becomes /dev/vda and names in /dev/disk/by-id change; \
+             mount by UUID or label",
+            listed(&on_virtio)
+        ));
+    }
+    if !on_sata.is_empty() {
+        vm.differences.push(format!("the bus of {} becomes SATA", listed(&on_sata)));
+    }
+}
+
+/// Notes a NIC whose guest needs another driver here. `old_model` is QEMU's name.
+pub(super) fn note_new_model(vm: &mut v1::SourceVm, nic: &v1::SourceNic, old_model: &str) {
+    if old_model != nic.model && !old_model.starts_with("virtio") {
+        let (label, old_model) = (excerpt(&nic.label), excerpt(old_model));
+        vm.differences
+            .push(format!("the model of {label} changes from `{old_model}` to `{}`", nic.model));
+    }
+}
+
+/// `SourceDisk.format` for QEMU's name of a format. One that cannot be imported is a blocker.
+pub(super) fn format(vm: &mut v1::SourceVm, label: &str, driver: &str) -> String {
+    match driver {
+        "raw" | "qcow2" | "vmdk" | "vdi" | "vhd" | "vhdx" => driver.into(),
+        "vpc" => "vhd".into(),
+        _ => {
+            vm.blockers.push(format!(
+                "{} has the format `{}`, which is not supported; convert it to raw or qcow2 at the source",
+                excerpt(label),
+                excerpt(driver)
+            ));
+            String::new()
+        }
+    }
+}
+
+/// A limit on a rate, in the unit that it has here. 0 means no limit.
+#[derive(Default)]
+pub(super) struct Limit {
+    pub total: u32,
+    /// For reads and writes, or for received and sent frames.
+    pub each_direction: [u32; 2],
+}
+
+impl Limit {
+    /// The one limit that applies to both directions here. `subject` is like "the IOPS of scsi0".
+    pub(super) fn merge(&self, vm: &mut v1::SourceVm, subject: &str) -> u32 {
+        let [first, second] = self.each_direction;
+        if first == 0 && second == 0 {
+            return self.total;
+        }
+        if self.total != 0 || first == 0 || second == 0 {
+            vm.differences.push(format!("the limit on {subject} in one direction is not kept"));
+            return self.total;
+        }
+        vm.differences
+            .push(format!("{subject} has one limit for both directions, the higher of its two"));
+        first.max(second)
+    }
+}
+
+/// Parses a number that is not negative, divides it by `unit`, and rounds it up, so that no limit becomes 0.
+pub(super) fn rate(text: &str, unit: f64) -> Option<u32> {
+    let number: f64 = text.trim().parse().ok()?;
+    if !number.is_finite() || number < 0.0 {
+        return None;
+    }
+    // The cast saturates.
+    Some((number / unit).ceil() as u32)
+}
+
+pub(super) fn vlan(text: &str) -> Option<u16> {
+    text.trim().parse().ok().filter(|id| (1..=VLAN_MAX).contains(&usize::from(*id)))
+}
+
+/// `SourceNic.trunk` for IDs and ranges such as `20-29`, without the VLAN of the untagged frames.
+pub(super) fn trunk<'a>(items: impl Iterator<Item = &'a str>, untagged: u16) -> Option<String> {
+    // The last element stays false, and ends the last range.
+    let mut is_tagged = [false; VLAN_MAX + 2];
+    for item in items {
+        let (first, last) = item.split_once('-').unwrap_or((item, item));
+        let (first, last) = (usize::from(vlan(first)?), usize::from(vlan(last)?));
+        if first > last {
+            return None;
+        }
+        is_tagged[first..=last].fill(true);
+    }
+    *is_tagged.get_mut(usize::from(untagged))? = false;
+    let mut ranges = Vec::new();
+    let mut first = 0;
+    for id in 1..=VLAN_MAX {
+        if !is_tagged[id - 1] {
+            first = id;
+        }
+        if is_tagged[id] && !is_tagged[id + 1] {
+            ranges.push(if first == id { id.to_string() } else { format!("{first}-{id}") });
+        }
+    }
+    Some(ranges.join(","))
+}
+
+/// Adds a blocker unless the architecture is that of a PC.
+pub(super) fn check_architecture(vm: &mut v1::SourceVm, architecture: &str) {
+    if !matches!(architecture, "x86_64" | "i686") {
+        vm.blockers.push(format!(
+            "the VM has the architecture `{}`, and only x86 is supported; install the guest again in a new VM",
+            excerpt(architecture)
+        ));
+    }
+}

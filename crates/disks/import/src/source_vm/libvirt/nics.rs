@@ -1,0 +1,162 @@
+//! The NICs of a libvirt domain.
+
+use bellwether_proto::v1;
+use bellwether_types::text::excerpt;
+
+use super::xml::{Element, all, attribute, find};
+use super::{Reader, os_id};
+use crate::Error;
+use crate::guest::Guest;
+use crate::source_vm::common;
+use crate::source_vm::kvm::{self, Limit};
+
+/// One Mbit/s in the unit of `bandwidth`, which is kB/s.
+const MBIT: f64 = 125.0;
+/// Children of `interface` that are read, or are bookkeeping.
+const KNOWN: [&str; 11] = [
+    "address",
+    "alias",
+    "bandwidth",
+    "boot",
+    "filterref",
+    "link",
+    "mac",
+    "model",
+    "source",
+    "target",
+    "vlan",
+];
+
+impl Reader<'_> {
+    pub(super) fn read_nics(&mut self) -> Result<(), Error> {
+        let mut interfaces = all(self.domain, "devices/interface");
+        interfaces.sort_by_key(|interface| pci_address(*interface).unwrap_or(PciAddress::LAST));
+        let mut old_names = Vec::new();
+        for (index, interface) in interfaces.into_iter().enumerate() {
+            let nic = self.read_nic(interface, format!("net{index}"))?;
+            old_names.push(match pci_address(interface) {
+                Some(PciAddress { bus: 0, slot }) => format!("ens{slot}"),
+                Some(PciAddress { bus, slot }) => format!("enp{bus}s{slot}"),
+                None => nic.label.clone(),
+            });
+            self.note_children(Some(interface), &nic.label, &KNOWN);
+            for direction in ["bandwidth/inbound", "bandwidth/outbound"] {
+                self.note_attributes(find(interface, direction), &nic.label, &["average"]);
+            }
+            self.vm.nics.push(nic);
+        }
+        // Most domains that name no system run Linux.
+        let is_unnamed = self.guest == Guest::Other && os_id(self.domain).is_none();
+        let guest = if is_unnamed { Guest::Linux } else { self.guest };
+        common::warn_of_nic_names(&mut self.vm, guest, &old_names);
+        Ok(())
+    }
+
+    fn read_nic(&mut self, interface: Element<'_>, label: String) -> Result<v1::SourceNic, Error> {
+        let mac = attribute(interface, "mac", "address").unwrap_or_default();
+        let model = attribute(interface, "model", "type").unwrap_or("rtl8139");
+        let filter = attribute(interface, "filterref", "filter");
+        if let Some(filter) = filter {
+            let filter = excerpt(filter);
+            self.vm
+                .differences
+                .push(format!("the network filter `{filter}` of {label} is not kept"));
+        }
+        let mut nic = v1::SourceNic {
+            mac: common::mac(&mut self.vm, &label, mac),
+            network: self.read_network(interface, &label).into(),
+            model: self.guest.nic_model(model.starts_with("virtio")).as_str().into(),
+            is_down: attribute(interface, "link", "state") == Some("down"),
+            // A bridge forwards any source address unless a filter forbids it.
+            may_spoof: filter.is_none()
+                && matches!(interface.attribute("type"), Some("bridge" | "network")),
+            mbit_s: self.read_bandwidth(interface, &label)?,
+            label,
+            ..Default::default()
+        };
+        self.read_vlans(interface, &mut nic)?;
+        kvm::note_new_model(&mut self.vm, &nic, model);
+        Ok(nic)
+    }
+
+    fn read_network<'a>(&mut self, interface: Element<'a>, label: &str) -> &'a str {
+        if let Some(group) = attribute(interface, "source", "portgroup") {
+            self.vm.differences.push(format!(
+                "the VLANs and limits that {label} has from the port group `{}` are not in the file, and not kept",
+                excerpt(group)
+            ));
+        }
+        let name = match interface.attribute("type").unwrap_or_default() {
+            // While a domain runs, an interface on a network can have the type of its connection.
+            "bridge" | "network" | "direct" => ["network", "bridge", "dev"]
+                .iter()
+                .find_map(|name| attribute(interface, "source", name)),
+            other => {
+                let other = excerpt(other);
+                self.vm
+                    .differences
+                    .push(format!("the connection of {label}, of the type `{other}`, is not kept"));
+                None
+            }
+        };
+        name.unwrap_or_default()
+    }
+
+    fn read_bandwidth(&mut self, interface: Element<'_>, label: &str) -> Result<u32, Error> {
+        let rate = |path| self.rate(path, attribute(interface, path, "average"), MBIT);
+        let (inbound, outbound) = (rate("bandwidth/inbound")?, rate("bandwidth/outbound")?);
+        if inbound == outbound {
+            return Ok(inbound);
+        }
+        let limit = Limit { total: 0, each_direction: [inbound, outbound] };
+        Ok(limit.merge(&mut self.vm, &format!("the bandwidth of {label}")))
+    }
+
+    fn read_vlans(&mut self, interface: Element<'_>, nic: &mut v1::SourceNic) -> Result<(), Error> {
+        let tags = all(interface, "vlan/tag");
+        let is_trunk = tags.len() > 1 || attribute(interface, "vlan", "trunk") == Some("yes");
+        let mut untagged = 0;
+        let mut ids = Vec::new();
+        for tag in tags {
+            let text = tag.attribute("id").unwrap_or_default();
+            if text == "0" && !is_trunk {
+                continue;
+            }
+            let id = kvm::vlan(text).ok_or_else(|| self.invalid_value("vlan/tag", text))?;
+            match tag.attribute("nativeMode") {
+                Some("untagged") => untagged = id,
+                Some("tagged") => self.vm.differences.push(format!(
+                    "untagged frames of {} no longer belong to VLAN {id}, whose frames stay tagged",
+                    nic.label
+                )),
+                _ if !is_trunk => untagged = id,
+                _ => {}
+            }
+            ids.push(text);
+        }
+        nic.vlan = untagged.into();
+        nic.trunk = kvm::trunk(ids.into_iter(), untagged).unwrap_or_default();
+        Ok(())
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct PciAddress {
+    bus: u8,
+    slot: u8,
+}
+
+impl PciAddress {
+    const LAST: Self = Self { bus: u8::MAX, slot: u8::MAX };
+}
+
+fn pci_address(device: Element<'_>) -> Option<PciAddress> {
+    let number = |name| {
+        let text = attribute(device, "address", name)?;
+        match text.strip_prefix("0x") {
+            Some(digits) => u8::from_str_radix(digits, 16).ok(),
+            None => text.parse().ok(),
+        }
+    };
+    Some(PciAddress { bus: number("bus")?, slot: number("slot")? })
+}

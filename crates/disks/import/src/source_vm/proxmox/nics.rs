@@ -1,0 +1,113 @@
+//! The NICs of a Proxmox VE VM.
+
+use bellwether_proto::v1;
+use bellwether_types::text::excerpt;
+
+use super::Reader;
+use super::config::Properties;
+use crate::Error;
+use crate::source_vm::common::{self, listed};
+use crate::source_vm::kvm;
+
+const MODELS: [&str; 14] = [
+    "virtio",
+    "e1000",
+    "e1000e",
+    "e1000-82540em",
+    "e1000-82544gc",
+    "e1000-82545em",
+    "i82551",
+    "i82557b",
+    "i82559er",
+    "ne2k_isa",
+    "ne2k_pci",
+    "pcnet",
+    "rtl8139",
+    "vmxnet3",
+];
+/// One Mbit/s in the unit of `rate`, which is MiB/s.
+const MBIT: f64 = 1e6 / 8.0 / 1_048_576.0;
+/// The PCI slot of the first NIC, both here and there. There, the NICs after `net5` are behind a bridge.
+const FIRST_SLOT: usize = 18;
+const LAST_SLOT: usize = 23;
+
+impl Reader<'_> {
+    pub(super) fn read_nics(&mut self) -> Result<(), Error> {
+        let is_q35 = self.settings.get("machine").is_some_and(|machine| machine.contains("q35"));
+        let mut old_names = Vec::new();
+        let mut untagged = Vec::new();
+        let mut filtered = Vec::new();
+        for key in self.settings.numbered("net") {
+            let Some(options) = self.settings.take_options(&key, "model") else { continue };
+            let nic = self.read_nic(options)?;
+            let old_name = linux_name(&key, is_q35);
+            if old_name != format!("ens{}", FIRST_SLOT + self.vm.nics.len()) {
+                old_names.push(old_name);
+            }
+            if nic.network.is_empty() {
+                self.vm.differences.push(format!("the user-mode NAT of {} is not kept", nic.label));
+            } else if nic.vlan == 0 && nic.trunk.is_empty() {
+                untagged.push(key.clone());
+            }
+            if !nic.may_spoof {
+                filtered.push(key);
+            }
+            self.vm.nics.push(nic);
+        }
+        if !untagged.is_empty() {
+            self.vm.differences.push(format!(
+                "tagged frames, which a VLAN-aware bridge passed to {}, are not kept; if the guest uses VLANs, \
+                 list them in `trunks` at the source",
+                listed(&untagged)
+            ));
+        }
+        if !filtered.is_empty() {
+            self.vm.differences.push(format!(
+                "firewall rules for {} are not kept, and the guest cannot send from other MAC addresses there",
+                listed(&filtered)
+            ));
+        }
+        common::warn_of_nic_names(&mut self.vm, self.guest, &old_names);
+        Ok(())
+    }
+
+    fn read_nic(&mut self, mut options: Properties<'_>) -> Result<v1::SourceNic, Error> {
+        let label = excerpt(options.key);
+        let mut model = options.take("model").unwrap_or("e1000");
+        let mut mac = options.take("macaddr").unwrap_or_default();
+        // `virtio=MAC` is short for both.
+        for name in MODELS {
+            if let Some(address) = options.take(name) {
+                model = name;
+                mac = address;
+            }
+        }
+        let vlan = options.take_parsed("tag", kvm::vlan)?.unwrap_or(0);
+        let trunk = options.take_parsed("trunks", |list| kvm::trunk(list.split(';'), vlan))?;
+        let nic = v1::SourceNic {
+            mac: common::mac(&mut self.vm, &label, mac),
+            network: options.take("bridge").unwrap_or_default().into(),
+            vlan: vlan.into(),
+            trunk: trunk.unwrap_or_default(),
+            model: self.guest.nic_model(model == "virtio").as_str().into(),
+            is_down: options.take_flag("link_down") == Some(true),
+            // Only the firewall filters source addresses.
+            may_spoof: options.take_flag("firewall") != Some(true),
+            mbit_s: options.take_parsed("rate", |text| kvm::rate(text, MBIT))?.unwrap_or(0),
+            label,
+        };
+        kvm::note_new_model(&mut self.vm, &nic, model);
+        self.unknown.extend(options.rest(&[]));
+        Ok(nic)
+    }
+}
+
+/// The name that Linux gave the NIC, or its key if that is unknown.
+fn linux_name(key: &str, is_q35: bool) -> String {
+    let number = key.trim_start_matches("net").parse::<u8>();
+    match number.map(|number| FIRST_SLOT + usize::from(number)) {
+        Ok(slot @ ..=LAST_SLOT) if is_q35 => format!("enp6s{slot}"),
+        Ok(slot @ ..=LAST_SLOT) => format!("ens{slot}"),
+        _ => key.into(),
+    }
+}
