@@ -110,6 +110,10 @@ const CLI: Package = Package {
         (Source::Program("bell"), "/usr/bin/bell"),
         (Source::File("CHANGELOG.md"), "/usr/share/doc/bellwether-cli/CHANGELOG.md"),
         (Source::Script("deploy/nfs/bellwether-nfs-revoke"), "/usr/sbin/bellwether-nfs-revoke"),
+        (
+            Source::File("deploy/hyperv/Export-BellwetherVm.ps1"),
+            "/usr/share/bellwether/hyperv/Export-BellwetherVm.ps1",
+        ),
         (Source::Manual("bell", 1), "/usr/share/man/man1/bell.1"),
         (
             Source::Output("bell", &["completions", "bash"]),

@@ -8,7 +8,7 @@ use bellwether_types::{DISKS_MAX, Mac, NICS_MAX};
 use uuid::Uuid;
 
 use crate::Devices;
-use crate::guest::Guest;
+use crate::guest::{Controller, Guest};
 
 /// The most differences, blockers or warnings of a VM.
 const SENTENCES_MAX: usize = 40;
@@ -78,6 +78,20 @@ pub(super) fn set_hardware(vm: &mut v1::SourceVm, guest: Guest, platform: &Platf
     }
 }
 
+/// Puts all disks on one bus, so that the guest finds them in their order. They were on `controllers`, none of which
+/// was virtio.
+pub(super) fn set_one_bus(vm: &mut v1::SourceVm, guest: Guest, controllers: &[Controller]) {
+    let needs_sata = controllers.iter().any(|it| guest.disk_bus(*it) == DiskBus::Sata);
+    let bus = if needs_sata { DiskBus::Sata } else { DiskBus::Virtio };
+    for disk in &mut vm.disks {
+        disk.bus = bus.to_string();
+    }
+    if bus == DiskBus::Virtio && !vm.disks.is_empty() {
+        vm.differences
+            .push("the disks are attached by virtio, so /dev/sda becomes /dev/vda".into());
+    }
+}
+
 /// The MAC address for `SourceNic.mac`. It is empty if `text` is. An invalid address is noted as a difference.
 pub(super) fn mac(vm: &mut v1::SourceVm, label: &str, text: &str) -> String {
     match text.parse::<Mac>() {
@@ -101,6 +115,15 @@ pub(super) fn uuid(vm: &mut v1::SourceVm, text: &str) -> Option<Uuid> {
         vm.differences.push(format!("the VM gets a new UUID, because `{text}` is not a valid one"));
     }
     parsed.filter(|uuid| !uuid.is_nil())
+}
+
+/// The UUID that a guest read from these bytes of its SMBIOS table. The first three fields are little-endian, but in a
+/// table older than SMBIOS 2.6 only Windows reads them so.
+pub(super) fn uuid_in_guest(bytes: [u8; 16], guest: Guest, is_old_table: bool) -> String {
+    if is_old_table && guest != Guest::Windows {
+        return Uuid::from_bytes(bytes).to_string();
+    }
+    Uuid::from_bytes_le(bytes).to_string()
 }
 
 /// Warns that a Linux guest names its NICs after their PCI slots, which differ here. `old_names` has the names that are

@@ -6,9 +6,11 @@
 mod common;
 mod disks;
 mod encoding;
+mod hyperv;
 mod kvm;
 mod libvirt;
 mod proxmox;
+mod vmx;
 
 use std::path::Path;
 
@@ -25,7 +27,8 @@ pub const DESCRIPTION_BYTES_MAX: usize = 256 << 10;
 type Reader = fn(&str, &str) -> Result<v1::SourceVm, Error>;
 
 /// The reader for each extension.
-const READERS: &[(&str, Reader)] = &[("conf", proxmox::read), ("xml", libvirt::read)];
+const READERS: &[(&str, Reader)] =
+    &[("vmx", vmx::read), ("json", hyperv::read), ("conf", proxmox::read), ("xml", libvirt::read)];
 
 /// Whether the file's extension, in any letter case, is that of another product's description of a VM.
 pub fn is_description(path: &Path) -> bool {
