@@ -3,7 +3,7 @@
 use std::fmt::Write;
 
 use bellwether_core::Vm;
-use bellwether_types::text::excerpt;
+use bellwether_types::text::{excerpt, write_natural_key};
 
 use crate::base::error::Error;
 use crate::base::inventory::Known;
@@ -141,20 +141,10 @@ impl Order {
     /// begin after any of them.
     pub fn write_key(self, name: &str, key: &mut Vec<u8>) {
         key.clear();
-        if let Self::Natural = self {
-            for run in name.as_bytes().chunk_by(|a, b| a.is_ascii_digit() && b.is_ascii_digit()) {
-                if run.iter().all(u8::is_ascii_digit) {
-                    // Without leading zeros, the number with more digits is the larger one.
-                    let digits = &run[run.iter().take_while(|digit| **digit == b'0').count()..];
-                    key.extend([b'0', u8::try_from(digits.len()).unwrap_or(u8::MAX)]);
-                    key.extend(digits);
-                } else {
-                    key.extend(run.iter().map(u8::to_ascii_lowercase));
-                }
-            }
-            key.push(0);
+        match self {
+            Self::Bytes => key.extend(name.as_bytes()),
+            Self::Natural => write_natural_key(name, key),
         }
-        key.extend(name.as_bytes());
     }
 }
 

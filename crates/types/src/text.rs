@@ -89,6 +89,23 @@ pub fn shell_word(word: impl AsRef<OsStr>) -> String {
     }
 }
 
+/// Appends bytes to `key` that sort names whatever their case, and with numbers by their value. Different names get
+/// different keys.
+pub fn write_natural_key(name: &str, key: &mut Vec<u8>) {
+    for run in name.as_bytes().chunk_by(|a, b| a.is_ascii_digit() && b.is_ascii_digit()) {
+        if run.iter().all(u8::is_ascii_digit) {
+            // Without leading zeros, the number with more digits is the larger one.
+            let digits = &run[run.iter().take_while(|digit| **digit == b'0').count()..];
+            key.extend([b'0', u8::try_from(digits.len()).unwrap_or(u8::MAX)]);
+            key.extend(digits);
+        } else {
+            key.extend(run.iter().map(u8::to_ascii_lowercase));
+        }
+    }
+    key.push(0);
+    key.extend(name.as_bytes());
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
