@@ -1,4 +1,4 @@
-//! `bell vm import` and `bell vm export`: VMs as OVA files.
+//! `bell vm import` and `bell vm export`: VMs as OVA files, and the VMs of other products.
 
 use std::path::PathBuf;
 use std::str::FromStr;
@@ -8,6 +8,7 @@ use clap::Args;
 use clap::builder::{OsStringValueParser, TypedValueParser};
 
 use super::ImportHardwareArgs;
+use crate::parse;
 
 /// Export a VM that is not running as an OVA file
 ///
@@ -47,38 +48,83 @@ pub struct ExportArgs {
     pub yes: bool,
 }
 
-/// Create a VM from an OVA file or URL, or from an .ovf file beside its disks
+/// Import an OVA, or VMs of VMware, Proxmox VE, libvirt or Hyper-V
 ///
-/// The VM gets the appliance's vCPUs, memory, NICs and disks, and is left stopped unless you give --start. The disks become the managed disks
-/// NAME-0, NAME-1 and so on. An ISO in its CD drive becomes the image NAME-cd, and is inserted. Names that are in
-/// use are skipped.
-///
-/// The OVA's firmware, controllers, NIC types and operating system decide whether the VM gets UEFI, a display, a TPM,
-/// SATA disks and e1000 NICs. The command prints its choice, and the hardware options override it.
-///
-/// The OVA is uploaded, and a node converts it. With --detach, the command ends after the upload. An import that fails
+/// The source decides whether a VM gets UEFI, a display, a TPM, SATA disks and e1000 NICs. The command prints its
+/// choice, and the hardware options override it. The VM is left stopped unless you give --start. An import that fails
 /// or is cancelled leaves nothing behind.
+///
+/// An OVA file or URL, or an .ovf file beside its disks, becomes one VM with the appliance's vCPUs, memory, NICs and
+/// disks. The disks become the managed disks NAME-0, NAME-1 and so on. An ISO in its CD drive becomes the image
+/// NAME-cd, and is inserted. Names that are in use are skipped. The OVA is uploaded, and a node converts it.
+///
+/// A description is the file in which another product defines a VM: a .vmx of VMware, a .conf of Proxmox VE, the .xml
+/// of libvirt, or the .json that the inventory script writes on Hyper-V. Give up to 1,000 of them, or directories,
+/// which are searched four levels deep. Each VM keeps its firmware, disk order, MAC addresses and SMBIOS UUID. Shut
+/// the VMs down first, and begin with --dry-run.
+///
+/// Their disks are looked for below the description's directory and each --disk-dir. A node that finds them there
+/// reads them in place, which needs the permission host.paths. Otherwise this machine uploads them. All VMs are
+/// planned first, and nothing is imported if one is blocked. They are then imported one after the other; a failure
+/// does not stop the rest, but Ctrl-C does.
+///
+/// With --detach, the command uploads what it must, and prints the tasks without waiting for them.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  bell vm import appliance.ova\n  \
     bell vm import export/db.ovf --configuration large --memory 16G\n  \
-    bell vm import https://example.org/wiki.ova --name wiki --storage fast --network lan")]
+    bell vm import https://example.org/wiki.ova --name wiki --storage fast --network lan\n  \
+    bell vm import /mnt/datastore1 --map-network 'VM Network=lan' --dry-run\n  \
+    bell vm import 100.conf 101.conf --disk-dir /mnt/pve/images --map-network vmbr0.20=dmz\n  \
+    bell vm import /srv/bellwether/staging/db/db.vmx --adopt --start")]
 pub struct VmImportArgs {
+    /// One OVA or .ovf file, or its http or https URL; or descriptions, and directories that have some
+    #[arg(required = true, value_name = "PATH|URL", value_parser = OsStringValueParser::new().try_map(Location::parse))]
+    pub sources: Vec<Location>,
     #[command(flatten)]
-    pub fetch: FetchArgs,
-    /// A name for the VM [default: the name in the OVA]
+    pub download: DownloadArgs,
+    /// A name for the VM, if there is only one [default: the name in the source]
     #[arg(long, value_name = "NAME")]
     pub name: Option<String>,
-    /// The storage for its disks [default: default]
+    /// The storage for the disks [default: default, or with --adopt the one that the files are on]
     #[arg(long, value_name = "NAME")]
     pub storage: Option<String>,
-    /// The network for its NICs [default: `default`, if it exists]
+    /// The network for an OVA's NICs, or for those of a description whose network is not mapped and has no namesake
+    /// here [default: `default`, if it exists]
     #[arg(long, value_name = "NAME")]
     pub network: Option<String>,
-    /// Start the VM after importing it
+    /// The pool to create the VMs in [default: none]
+    #[arg(long, value_name = "NAME", value_parser = parse::name)]
+    pub pool: Option<String>,
+    /// Start each VM after importing it
     #[arg(long)]
     pub start: bool,
+    /// Show what would be kept, changed and refused, and import nothing
+    #[arg(long, conflicts_with = "on_cluster")]
+    pub dry_run: bool,
+    #[command(flatten)]
+    pub descriptions: DescriptionArgs,
     #[command(flatten)]
     pub hardware: ImportHardwareArgs,
+}
+
+// The options that an OVA does not take. A doc comment here would become the help of `bell vm import`.
+#[derive(Args, Debug)]
+#[command(next_help_heading = "Descriptions of other products")]
+pub struct DescriptionArgs {
+    /// Connect the NICs of a port group, bridge or switch to a network here; FROM is NAME or NAME.VLAN, and TO is a
+    /// network or bridge:NAME; can be repeated
+    #[arg(long, value_name = "FROM=TO", value_parser = parse::network_mapping)]
+    pub map_network: Vec<(String, String)>,
+    /// Also look for disks below this directory, on the nodes and on this machine; can be given 15 times
+    #[arg(long, value_name = "DIR")]
+    pub disk_dir: Vec<PathBuf>,
+    /// Take raw files and flat VMDKs that are on a storage of the cluster without copying them. Unless the storage has
+    /// reflinks, the files are moved, and the source VM can no longer start
+    #[arg(long)]
+    pub adopt: bool,
+    /// With --adopt, move files without asking for confirmation
+    #[arg(short, long)]
+    pub yes: bool,
 }
 
 // Where an import gets its file. A doc comment here would become the help of the commands that include it.
@@ -87,6 +133,13 @@ pub struct FetchArgs {
     /// A file on this machine, or an http or https URL
     #[arg(value_name = "FILE|URL", value_parser = OsStringValueParser::new().try_map(Location::parse))]
     pub source: Location,
+    #[command(flatten)]
+    pub download: DownloadArgs,
+}
+
+// How an import gets its file.
+#[derive(Args, Debug)]
+pub struct DownloadArgs {
     /// The checksum of the file as published, before decompression: sha256:HEX, sha512:HEX, or just HEX
     #[arg(long, value_name = "CHECKSUM", value_parser = <Checksum as FromStr>::from_str)]
     pub checksum: Option<Checksum>,

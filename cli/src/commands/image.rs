@@ -12,7 +12,7 @@ use super::transfer::appliance::Plan;
 use super::transfer::import_url;
 use super::transfer::upload::Destination;
 use super::work::Local;
-use crate::args::{FetchArgs, ImageCommand, ImageImportArgs};
+use crate::args::{DownloadArgs, FetchArgs, ImageCommand, ImageImportArgs};
 use crate::exit::Failure;
 
 pub async fn run(session: &Session<'_>, command: ImageCommand) -> Result<(), Failure> {
@@ -26,7 +26,7 @@ pub async fn run(session: &Session<'_>, command: ImageCommand) -> Result<(), Fai
 
 async fn import(session: &Session<'_>, args: ImageImportArgs) -> Result<(), Failure> {
     let ImageImportArgs { fetch: from, name, format, storage, with } = args;
-    if from.on_cluster {
+    if from.download.on_cluster {
         let request = v1::ImportRequest {
             kind: Kind::Image.word().into(),
             name,
@@ -43,7 +43,7 @@ async fn import(session: &Session<'_>, args: ImageImportArgs) -> Result<(), Fail
         return volume::report_new(session, Kind::Image, &done.volume.unwrap_or_default());
     }
     session.refuse_detached_transfer()?;
-    let FetchArgs { source, checksum, .. } = from;
+    let FetchArgs { source, download: DownloadArgs { checksum, .. } } = from;
     let cluster = session.cluster()?;
     let destination =
         Destination::new(&cluster, Kind::Image, storage.clone(), &source).read_with(format, &with);

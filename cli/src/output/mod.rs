@@ -12,6 +12,7 @@ pub mod backup;
 mod cluster_recovery;
 #[cfg(test)]
 mod escape_tests;
+pub mod import_plan;
 pub mod incident;
 mod json;
 mod load;

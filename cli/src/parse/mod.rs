@@ -24,7 +24,9 @@ pub use self::groups::{GroupError, GroupRule, affinity, apart};
 pub use self::hardware::{
     BootOrder, boot_order, cdrom, disk_bus, display, firmware, machine, nic_model, os,
 };
-pub use self::names::{NameError, key, key_value, mapping, name, tag, tag_filter, volume_name};
+pub use self::names::{
+    NameError, key, key_value, mapping, name, network_mapping, tag, tag_filter, volume_name,
+};
 pub use self::network::{interface_address, link, port};
 pub use self::nic::{NicArg, NicError, nic, nic_change};
 pub use self::size::{

@@ -23,6 +23,8 @@ pub enum NameError {
     UnexpectedValue(String),
     #[error("`{}` is not a mapping; write THEIRS=OURS, or THEIRS= to remove one", excerpt(.0))]
     NotAMapping(String),
+    #[error("`{}` is not a mapping; write FROM=TO, such as `VM Network=lan`", excerpt(.0))]
+    NotANetworkMapping(String),
 }
 
 /// The name of something in the cluster or the guest, which the cluster validates. It must not be empty, because the
@@ -79,4 +81,12 @@ pub fn key_value(text: &str) -> Result<(String, String), NameError> {
 /// Parses a mapping from a name at the other site to a name at this site. An empty second name removes the mapping.
 pub fn mapping(text: &str) -> Result<(String, String), NameError> {
     key_value(text).map_err(|_| NameError::NotAMapping(text.to_owned()))
+}
+
+/// Parses a mapping from another product's network to one here. Only the first name may contain `=`.
+pub fn network_mapping(text: &str) -> Result<(String, String), NameError> {
+    match text.rsplit_once('=') {
+        Some((from, to)) if !from.is_empty() && !to.is_empty() => Ok((from.into(), to.into())),
+        _ => Err(NameError::NotANetworkMapping(text.to_owned())),
+    }
 }

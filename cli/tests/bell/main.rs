@@ -12,3 +12,4 @@ mod many_vms;
 mod provision;
 mod support;
 mod terminal;
+mod vm_import;

@@ -73,7 +73,7 @@ impl PcSettings {
 }
 
 #[derive(Args, Debug, Default)]
-#[command(next_help_heading = "Hardware (by default, chosen from the OVA)")]
+#[command(next_help_heading = "Hardware (by default, chosen from the source)")]
 pub struct ImportHardwareArgs {
     /// One of the configurations that the appliance offers, such as small or large [default: its default one]
     #[arg(long, value_name = "ID")]

@@ -11,6 +11,7 @@ use crate::client::{Cluster, Transfers};
 use crate::commands::work::{Follower, Local, OnInterrupt, updates};
 use crate::commands::{Session, vm};
 use crate::exit::{Failure, Subject};
+use crate::output::{ToJson, import_plan};
 
 /// The results of the checks that run before the OVA is read.
 pub struct Plan<'a> {
@@ -45,6 +46,29 @@ impl<'a> Plan<'a> {
         self.cluster.query("import the VM", &Subject::Cluster, call).await
     }
 
+    fn configuration(&self) -> Option<String> {
+        self.request.vm.as_ref().map(|it| it.configuration.clone()).filter(|it| !it.is_empty())
+    }
+
+    /// Reads the appliance's descriptor, and asks which VM it would become.
+    async fn ask_about(
+        &self,
+        local: &mut Local<'_>,
+        archive: Image,
+    ) -> Result<(v1::ImportPlan, Image), Failure> {
+        let wanted = self.configuration();
+        let (appliance, archive) = local
+            .run(move |job| Ok((describe(job, &archive, wanted.as_deref())?, archive)))
+            .await?;
+        Ok((local.or_cancelled(self.ask(Some(appliance))).await??, archive))
+    }
+
+    /// Prints the VM that the appliance would become.
+    pub async fn show(self, mut local: Local<'_>, archive: Image) -> Result<(), Failure> {
+        let (plan, _) = self.ask_about(&mut local, archive).await?;
+        local.output.result(&plan.to_json(), || import_plan::appliance(&plan))
+    }
+
     pub async fn import(
         self,
         session: &Session<'_>,
@@ -53,12 +77,8 @@ impl<'a> Plan<'a> {
         archive: Image,
     ) -> Result<(), Failure> {
         let options = self.request.vm.clone().unwrap_or_default();
-        let configuration = Some(options.configuration.clone()).filter(|it| !it.is_empty());
-        let wanted = configuration.clone();
-        let (appliance, archive) = local
-            .run(move |job| Ok((describe(job, &archive, wanted.as_deref())?, archive)))
-            .await?;
-        let plan = local.or_cancelled(self.ask(Some(appliance))).await??;
+        let configuration = self.configuration();
+        let (plan, archive) = self.ask_about(&mut local, archive).await?;
         plan.notes.iter().for_each(|note| session.output.note(note));
         plan.warnings.iter().for_each(|warning| session.output.warning(warning));
         let file = local.run(move |job| pack(job, archive, configuration.as_deref())).await?;
@@ -66,15 +86,23 @@ impl<'a> Plan<'a> {
         let bytes = file.bytes();
         let destination = Destination::for_vm(self.cluster, options, self.request.storage, from);
         let task = destination.upload(&mut local, &name, file, bytes).await?.task;
-        let what = std::mem::take(&mut local.what);
-        drop(local);
-        let begun = v1::WorkProgress { task, done: session.global.detach, ..Default::default() };
-        let begun = updates(tokio_stream::once(Ok(begun)));
-        let mut follower =
-            Follower::new(session, Some(self.cluster), &what, &Subject::Cluster, begun);
-        let done = follower.result(OnInterrupt::Cancel).await?;
+        let what = local.finish();
+        let done = follow_upload(session, self.cluster, &what, task).await?;
         conclude(session, self.cluster, done, &plan.warnings).await
     }
+}
+
+/// Follows the task that turns a complete upload into a VM.
+pub async fn follow_upload(
+    session: &Session<'_>,
+    cluster: &Cluster,
+    what: &str,
+    task: u64,
+) -> Result<v1::WorkProgress, Failure> {
+    let begun = v1::WorkProgress { task, done: session.global.detach, ..Default::default() };
+    let begun = updates(tokio_stream::once(Ok(begun)));
+    let mut follower = Follower::new(session, Some(cluster), what, &Subject::Cluster, begun);
+    follower.result(OnInterrupt::Cancel).await
 }
 
 /// Shows the new VM once it has started. Also prints the warnings, except those in `printed`.
@@ -89,7 +117,7 @@ pub async fn conclude(
     vm::finish(session, cluster, v1::VmReply { vm, task: done.start_task, notes: Vec::new() }).await
 }
 
-fn check_name(name: &str) -> Result<(), Failure> {
+pub fn check_name(name: &str) -> Result<(), Failure> {
     let is_valid = name.len() <= NAME_LEN_MAX
         && name.starts_with(|first: char| first.is_ascii_alphanumeric())
         && name.chars().all(|it| it.is_ascii_alphanumeric() || it == '-');

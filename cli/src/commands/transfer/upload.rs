@@ -1,8 +1,9 @@
-//! Uploads a raw disk as a managed disk or image, or an OVA as a VM.
+//! Uploads a raw disk as a managed disk or image, or an OVA or the disks of another product as a VM.
 //!
 //! The cluster keeps an interrupted upload for an hour, as a task. A later upload with the same resume key continues
 //! from there. That covers both this command's retries and an operator who runs the command again.
 
+use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ops::ControlFlow;
 use std::os::unix::fs::MetadataExt;
@@ -11,7 +12,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bellwether_import::{Error, Format, Job, Location, Source, for_each_extent};
+use bellwether_import::{Error, Format, Job, Location};
 use bellwether_input::has_extension;
 use bellwether_proto::v1;
 use tokio::sync::mpsc;
@@ -20,6 +21,7 @@ use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Response, Status};
 
+use super::contents::Contents;
 use super::retry::{Retries, is_interruption, until_answered};
 use crate::client::{Cluster, Storages};
 use crate::commands::disk::volume::{self, Kind};
@@ -39,6 +41,8 @@ const REPEAT: &str = "repeat the command within an hour to continue the upload o
 pub struct Destination<'a> {
     cluster: &'a Cluster,
     product: Product,
+    /// The description of the VM whose disks are uploaded.
+    source_vm: Option<v1::ImportSource>,
     storage: Option<String>,
     /// The name of the source, for display.
     source: String,
@@ -88,7 +92,7 @@ impl<'a> Destination<'a> {
             Location::File(path) => (from.file_name(), identity(path)),
             Location::Url(_) => (from.to_string(), rand::random()),
         };
-        Self { cluster, product: Product::Volume(kind), storage, source, identity }
+        Self { cluster, product: Product::Volume(kind), source_vm: None, storage, source, identity }
     }
 
     pub fn for_vm(
@@ -101,6 +105,27 @@ impl<'a> Destination<'a> {
         // Include the options in the fingerprint, so that an import with other options does not resume this one.
         let identity = hash((file.identity, format!("{options:?}")));
         Self { product: Product::Vm(Box::new(options)), identity, ..file }
+    }
+
+    /// For the disks of another product's VM, which `request` describes.
+    pub fn for_source_vm(
+        cluster: &'a Cluster,
+        request: v1::VmImportRequest,
+        disks: &[v1::FoundDisk],
+    ) -> Self {
+        let options = request.vm.unwrap_or_default();
+        let source = request.source.unwrap_or_default();
+        let versions = Vec::from_iter(disks.iter().map(|disk| &disk.version));
+        let networks = BTreeMap::from_iter(&source.networks);
+        let identity = hash((versions, &source.description, networks, format!("{options:?}")));
+        Self {
+            cluster,
+            product: Product::Vm(Box::new(options)),
+            storage: Some(request.storage).filter(|it| !it.is_empty()),
+            source: source.file_name.clone(),
+            source_vm: Some(source),
+            identity,
+        }
     }
 
     /// Extends the source's fingerprint with the options that affect the uploaded data: the image's format, and the
@@ -181,13 +206,13 @@ impl<'a> Destination<'a> {
         format!("upload {} {name}", self.kind())
     }
 
-    /// Creates a volume of `bytes` bytes, and uploads the data from `raw` to its beginning. For an OVA, the result
-    /// names the task that converts the OVA into a VM.
+    /// Creates a volume of `bytes` bytes, and uploads the data from `raw` to its beginning. For a VM, the result
+    /// names the task that creates it from the upload.
     pub async fn upload(
         &self,
         local: &mut Local<'_>,
         name: &str,
-        raw: Source,
+        raw: impl Into<Contents>,
         bytes: u64,
     ) -> Result<v1::Volume, Failure> {
         let mut header = v1::UploadHeader {
@@ -203,11 +228,12 @@ impl<'a> Destination<'a> {
             } else {
                 None
             },
+            source_vm: self.source_vm.clone(),
             ..Default::default()
         };
         let (mut client, found) = local.or_cancelled(self.find(self.cluster, name)).await??;
         let can_resume = !matches!(found, Found::Unsupported);
-        let raw = Arc::new(raw);
+        let raw = Arc::new(raw.into());
         let mut upload = found.own(&header).unwrap_or_default();
         let mut retries = Retries::default();
         loop {
@@ -304,7 +330,7 @@ async fn attempt(
     what: &str,
     mut client: Storages,
     header: v1::UploadHeader,
-    raw: &Arc<Source>,
+    raw: &Arc<Contents>,
 ) -> Result<v1::Volume, Stop> {
     let (frames, mut receiver) = mpsc::channel(FRAMES_AHEAD);
     let first = header.clone();
@@ -317,12 +343,16 @@ async fn attempt(
         client.upload(tokio_stream::iter(first).chain(ReceiverStream::new(receiver))).await
     });
     let raw = Arc::clone(raw);
-    let offset = header.offset;
+    let done_bytes = raw.progress_at(header.offset);
+    // Keep the request open until the job's result is here. Otherwise the cluster's complaint about the missing last
+    // frame could arrive first, and hide why the job has failed.
+    let open_request = frames.clone();
     let early = tokio::select! {
         biased;
-        sent = local.resume(offset, move |job| send(job, &header, &raw, &frames)) => sent.map(|()| None).map_err(Stop::Local)?,
+        sent = local.resume(done_bytes, move |job| send(job, &header, &raw, &frames)) => sent.map(|()| None).map_err(Stop::Local)?,
         reply = &mut call => Some(reply),
     };
+    drop(open_request);
     let reply = match early {
         Some(reply) => reply,
         None => local.or_cancelled(call).await.map_err(|_| {
@@ -336,7 +366,7 @@ async fn attempt(
 fn send(
     job: &Job,
     header: &v1::UploadHeader,
-    raw: &Source,
+    raw: &Contents,
     frames: &mpsc::Sender<v1::UploadFrame>,
 ) -> Result<(), Error> {
     let step = format!("uploading {}", header.name);
@@ -358,7 +388,7 @@ fn send(
         trim(at, data, header.offset)
             .map_or(ControlFlow::Continue(()), |(at, data)| put(at, data, false))
     };
-    if for_each_extent(job, &step, raw, put_extent)?.is_continue() {
+    if raw.read(job, &step, header.offset, put_extent)?.is_continue() {
         let _ended = put(total_bytes, &[], true);
     }
     Ok(())

@@ -1,6 +1,6 @@
 //! `bell vm …`.
 
-mod batch;
+pub(super) mod batch;
 mod configure;
 mod create;
 mod delete;

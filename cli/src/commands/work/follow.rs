@@ -169,6 +169,9 @@ impl<'a> Follower<'a> {
             last = self.show_progress() => Ok(last),
             exit = interrupt.wait() => Err(exit),
         };
+        if followed.is_err() {
+            session.signals.note_interrupt();
+        }
         let last = match (followed, on_interrupt) {
             (Ok(last), _) => last,
             (Err(exit), OnInterrupt::Cancel) => self.cancel(exit, &mut interrupt).await,
@@ -261,7 +264,6 @@ impl<'a> Follower<'a> {
             let reason = Status::unknown("stopped waiting, which cancels it unless it is too late");
             return Err(if is_recovery { self.failure(&reason) } else { stopped });
         };
-        self.session.signals.note_interrupt();
         let ended = async {
             if was_cancelled(&cancel_task(cluster, id).await?) {
                 return Err(stopped);

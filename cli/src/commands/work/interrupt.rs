@@ -61,7 +61,7 @@ impl Signals {
         self.was_interrupted.set(true);
     }
 
-    /// Fails if the user interrupted the command, but the previous work finished before it could be cancelled. Call
+    /// Fails if the user interrupted the command, even if the previous work finished before it could be cancelled. Call
     /// this before beginning more work.
     pub fn check(&self) -> Result<(), Failure> {
         if self.was_interrupted.get() { Err(interrupted()) } else { Ok(()) }

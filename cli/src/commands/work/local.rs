@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::{Interrupt, Meter};
+use super::{Interrupt, Meter, Signals};
 use crate::commands::Session;
 use crate::exit::{Exit, Failure};
 use crate::output::Output;
@@ -25,13 +25,28 @@ pub struct Local<'a> {
     pub output: &'a Output,
     pub scratch: Scratch,
     pub interrupt: Interrupt,
+    signals: &'a Signals,
 }
 
 impl<'a> Local<'a> {
     pub fn new(session: &Session<'a>, what: String) -> Result<Self, Failure> {
-        let interrupt = Interrupt::new(session)?;
+        Self::with(session, what, Interrupt::new(session)?)
+    }
+
+    /// For short work that a prompt may follow. Signal handlers would keep Ctrl-C from ending the prompt.
+    pub fn without_signals(session: &Session<'a>, what: String) -> Result<Self, Failure> {
+        Self::with(session, what, Interrupt::without_signals(session))
+    }
+
+    fn with(session: &Session<'a>, what: String, interrupt: Interrupt) -> Result<Self, Failure> {
         let scratch = Scratch::new().map_err(|error| failure(&what, &error))?;
-        Ok(Self { what, output: session.output, scratch, interrupt })
+        Ok(Self { what, output: session.output, scratch, interrupt, signals: session.signals })
+    }
+
+    /// Removes the temporary files, and leaves the signals to the rest of the command. Returns the operation's name.
+    pub fn finish(self) -> String {
+        self.signals.keep(self.interrupt);
+        self.what
     }
 
     /// Runs a job on a thread of its own, and shows its progress.
@@ -78,6 +93,7 @@ impl<'a> Local<'a> {
             exit = self.interrupt.wait() => exit,
             value = future => return Ok(value),
         };
+        self.signals.note_interrupt();
         let reason = if exit == Exit::Unknown { "timed out" } else { "cancelled" };
         Err(Failure { exit, ..self.refusal(reason) })
     }
