@@ -46,17 +46,22 @@ pub fn for_each_extent(
 fn allocated(disk: &Source) -> impl Iterator<Item = std::io::Result<Range<u64>>> {
     let mut from = 0;
     std::iter::from_fn(move || {
-        while from < disk.bytes() {
+        // Join adjacent extents, which in an image can be as small as a sector.
+        let mut start = from;
+        while from < disk.bytes() && from - start < PIECE_BYTES as u64 {
             let Stretch { end, is_data } = match disk.stretch(from) {
                 Ok(stretch) => stretch,
                 Err(error) => return Some(Err(error)),
             };
-            let start = std::mem::replace(&mut from, end);
-            if is_data {
-                return Some(Ok(start..end));
+            let reached = std::mem::replace(&mut from, end);
+            if !is_data {
+                if start < reached {
+                    return Some(Ok(start..reached));
+                }
+                start = end;
             }
         }
-        None
+        (start < from).then_some(Ok(start..from))
     })
 }
 
