@@ -6,6 +6,7 @@ mod fetch;
 mod formats;
 mod incomplete;
 mod ova;
+mod source_disks;
 
 use std::ops::ControlFlow;
 use std::path::PathBuf;
