@@ -24,6 +24,7 @@ mod state_sums;
 mod thin_map;
 mod tpm;
 mod vga;
+mod vhdx;
 
 // Modules that are shared with other crates' tests.
 #[allow(dead_code)]
@@ -41,6 +42,9 @@ mod scripted;
 #[allow(dead_code)]
 #[path = "../../../crates/guests/screen/tests/rfb/session.rs"]
 mod session;
+#[allow(dead_code)]
+#[path = "../../../crates/disks/import/tests/import/source_disks/vhdx_file.rs"]
+mod vhdx_file;
 #[allow(dead_code)]
 #[path = "../../../crates/guests/screen/tests/rfb/viewer.rs"]
 mod viewer;
@@ -84,6 +88,7 @@ pub fn target(name: &str) -> Box<dyn Target> {
         "rng" => Box::new(Queues::new(simple::Entropy::new)),
         "state-file" => Box::new(state_file::StateFiles::new()),
         "vga" => Box::new(vga::Adapter::new()),
+        "vhdx" => Box::new(vhdx::Images::new()),
         "thin-map" => Box::new(thin_map::Maps),
         "tpm" => Box::new(tpm::Tpm),
         "uhci" => Box::new(legacy::uhci::Schedules::new()),

@@ -70,6 +70,17 @@ fn check_stretch(image: &Source, other: &Source, from: u64) -> Option<u64> {
     Some(stretch.end)
 }
 
+/// Checks some extents from `start` on, with a second reader of the same file. Returns false if the image is damaged.
+pub fn check_stretches(image: &Source, other: &Source, start: u64) -> bool {
+    assert!(image.read_exact_at(&mut [0; 2], image.bytes() - 1).is_err());
+    let mut from = start % image.bytes();
+    for _ in 0..STRETCHES_MAX {
+        let Some(end) = check_stretch(image, other, from) else { return false };
+        from = end % image.bytes();
+    }
+    true
+}
+
 impl Target for Images {
     fn seeds(&self) -> Vec<Vec<u8>> {
         vec![image(2, 9, false), image(3, 9, true), image(3, 12, false)]
@@ -81,12 +92,6 @@ impl Target for Images {
         fs::write(&path, input.file(FILE_BYTES_MAX)).unwrap();
         let open = || Source::open(&path, DiskFormat::Qcow2).map_err(|error| error.to_string());
         let (Ok(image), Ok(other)) = (open(), open()) else { return false };
-        assert!(image.read_exact_at(&mut [0; 2], image.bytes() - 1).is_err());
-        let mut from = start % image.bytes();
-        for _ in 0..STRETCHES_MAX {
-            let Some(end) = check_stretch(&image, &other, from) else { return false };
-            from = end % image.bytes();
-        }
-        true
+        check_stretches(&image, &other, start)
     }
 }

@@ -63,7 +63,8 @@ mod files_and_answers {
         state_file,
         thin_map,
         tpm,
-        vga
+        vga,
+        vhdx
     );
 }
 
