@@ -34,7 +34,7 @@ const ALLOCATIONS: [&str; 9] = [
 const ALLOCATION_DEFAULTS: [&str; 8] =
     ["", "0", "-1", "normal", "all", "off", "false", "unlimited"];
 /// The beginnings of the keys that only record VMware's own state, or describe its chipset and tools.
-const BOOKKEEPING_PREFIXES: &str = ".encoding config.version virtualhw. vmci0. pcibridge hpet0. chipset. svga. mks. \
+const BOOKKEEPING_PREFIXES: &str = ".encoding config.version virtualhw. vmci0. pcibridge hpet0. chipset. svga. \
     tools. toolscripts. toolsinstallmanager. powertype. softpoweroff uuid. vc.uuid viv.moid vm.createdate \
     vm.lastpowerrequesttimestamp nvram extendedconfigfile migrate. vmotion. ftcpt. replay. checkpoint. snapshot. \
     sched.swap. sched.cpu.units numa.autosize. monitor.phys_bits_used vmxstats. remotedisplay.maxconnections log. \
