@@ -10,6 +10,7 @@ use bellwether_types::vm::BootDevice;
 
 use self::inventory::{Inventory, Nic};
 use super::common::{self, Platform};
+use super::vlans;
 use crate::Error;
 use crate::guest::{Controller, Guest};
 
@@ -148,10 +149,16 @@ fn add_nic(vm: &mut v1::SourceVm, label: String, source: &Nic, guest: Guest) {
     }
     match source.vlan_mode.as_str() {
         "" | "Untagged" => {}
-        "Access" => nic.vlan = source.access_vlan,
+        "Access" => nic.vlan = source.access_vlan.into(),
         "Trunk" => {
-            nic.vlan = source.native_vlan;
-            nic.trunk = source.allowed_vlans.replace(' ', "");
+            nic.vlan = source.native_vlan.into();
+            match vlans::trunk(source.allowed_vlans.split(','), source.native_vlan) {
+                Some(trunk) => nic.trunk = trunk,
+                None => vm.blockers.push(format!(
+                    "{label} has the trunk `{}`, which is not supported; allow only VLANs from 1 to 4094",
+                    excerpt(&source.allowed_vlans)
+                )),
+            }
         }
         other => vm.blockers.push(format!(
             "{label} has the VLAN mode `{}`, which is not supported; give it an access or trunk VLAN",

@@ -10,6 +10,7 @@ mod hyperv;
 mod kvm;
 mod libvirt;
 mod proxmox;
+mod vlans;
 mod vmx;
 
 use std::path::Path;

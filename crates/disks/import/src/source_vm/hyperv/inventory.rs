@@ -1,5 +1,7 @@
 //! The JSON file that `deploy/hyperv/Export-BellwetherVm.ps1` writes. Words are the names of Hyper-V's own values.
 
+use bellwether_types::text::excerpt;
+use bellwether_types::vm::BootDevice;
 use serde::Deserialize;
 
 use crate::Error;
@@ -66,8 +68,8 @@ pub(super) struct Nic {
     pub maximum_bits_per_second: u64,
     /// `Untagged`, `Access`, `Trunk` or `Private`.
     pub vlan_mode: String,
-    pub access_vlan: u32,
-    pub native_vlan: u32,
+    pub access_vlan: u16,
+    pub native_vlan: u16,
     /// Such as `10,20-29`.
     pub allowed_vlans: String,
 }
@@ -93,6 +95,11 @@ impl Inventory {
         let inventory: Self = bellwether_input::from_json(text).map_err(malformed)?;
         if !matches!(inventory.generation, 1 | 2) {
             return Err(invalid(format!("has the unknown generation {}", inventory.generation)));
+        }
+        for device in &inventory.boot_order {
+            if BootDevice::from_word(device).is_none() {
+                return Err(invalid(format!("has the unknown boot device `{}`", excerpt(device))));
+            }
         }
         Ok(inventory)
     }

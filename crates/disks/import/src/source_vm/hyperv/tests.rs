@@ -62,6 +62,7 @@ fn what_cannot_be_imported_is_a_blocker() {
         ("/fibre_channel_adapters", json!(1), "Fibre Channel"),
         ("/disks/0/pass_through", json!(true), "physical disk"),
         ("/disks/0/shared", json!(true), "shared"),
+        ("/nics/1/allowed_vlans", json!("1-5000"), "`1-5000`"),
         ("/nics/0/vlan_mode", json!("Private"), "`Private`"),
     ] {
         let blockers = with(&[(pointer, value)]).unwrap().blockers;
@@ -105,6 +106,7 @@ fn other_json_is_an_error() {
         ("/format", json!("other"), "does not describe"),
         ("/version", json!(2), "version 2"),
         ("/generation", json!(3), "generation 3"),
+        ("/boot_order/0", json!("tape"), "boot device `tape`"),
         ("/disks", json!(null), "does not describe"),
     ] {
         let error = with(&[(pointer, value)]).unwrap_err().to_string();

@@ -7,8 +7,8 @@ use super::xml::{Element, all, attribute, find};
 use super::{Reader, os_id};
 use crate::Error;
 use crate::guest::Guest;
-use crate::source_vm::common;
 use crate::source_vm::kvm::{self, Limit};
+use crate::source_vm::{common, vlans};
 
 /// One Mbit/s in the unit of `bandwidth`, which is kB/s.
 const MBIT: f64 = 125.0;
@@ -122,7 +122,7 @@ impl Reader<'_> {
             if text == "0" && !is_trunk {
                 continue;
             }
-            let id = kvm::vlan(text).ok_or_else(|| self.invalid_value("vlan/tag", text))?;
+            let id = vlans::vlan(text).ok_or_else(|| self.invalid_value("vlan/tag", text))?;
             match tag.attribute("nativeMode") {
                 Some("untagged") => untagged = id,
                 Some("tagged") => self.vm.differences.push(format!(
@@ -135,7 +135,7 @@ impl Reader<'_> {
             ids.push(text);
         }
         nic.vlan = untagged.into();
-        nic.trunk = kvm::trunk(ids.into_iter(), untagged).unwrap_or_default();
+        nic.trunk = vlans::trunk(ids.into_iter(), untagged).unwrap_or_default();
         Ok(())
     }
 }

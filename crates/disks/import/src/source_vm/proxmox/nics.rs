@@ -7,7 +7,7 @@ use super::Reader;
 use super::config::Properties;
 use crate::Error;
 use crate::source_vm::common::{self, listed};
-use crate::source_vm::kvm;
+use crate::source_vm::{kvm, vlans};
 
 const MODELS: [&str; 14] = [
     "virtio",
@@ -82,8 +82,8 @@ impl Reader<'_> {
                 mac = address;
             }
         }
-        let vlan = options.take_parsed("tag", kvm::vlan)?.unwrap_or(0);
-        let trunk = options.take_parsed("trunks", |list| kvm::trunk(list.split(';'), vlan))?;
+        let vlan = options.take_parsed("tag", vlans::vlan)?.unwrap_or(0);
+        let trunk = options.take_parsed("trunks", |list| vlans::trunk(list.split(';'), vlan))?;
         let nic = v1::SourceNic {
             mac: common::mac(&mut self.vm, &label, mac),
             network: options.take("bridge").unwrap_or_default().into(),
