@@ -19,6 +19,7 @@ mod pci;
 mod qcow2;
 mod queues;
 mod rfb;
+mod source_vm;
 mod state_file;
 mod state_sums;
 mod thin_map;
@@ -86,6 +87,7 @@ pub fn target(name: &str) -> Box<dyn Target> {
         "qcow2" => Box::new(qcow2::Images::new()),
         "rfb" => Box::new(rfb::Viewers),
         "rng" => Box::new(Queues::new(simple::Entropy::new)),
+        "source-vm" => Box::new(source_vm::Descriptions),
         "state-file" => Box::new(state_file::StateFiles::new()),
         "vga" => Box::new(vga::Adapter::new()),
         "vhdx" => Box::new(vhdx::Images::new()),

@@ -60,6 +60,7 @@ mod files_and_answers {
         kernel,
         qcow2,
         rfb,
+        source_vm,
         state_file,
         thin_map,
         tpm,
