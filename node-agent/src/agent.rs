@@ -216,6 +216,7 @@ fn own_capabilities(config: &AgentConfig) -> Vec<String> {
         capability::CEPH_HOST_KEY,
         capability::FAULT_TOLERANCE,
         capability::SAFEGUARDS,
+        capability::TRUNK_NICS,
     ];
     let mut capabilities = Vec::from(always.map(String::from));
     capabilities.extend(Setting::named().map(Setting::agent_capability));

@@ -152,17 +152,16 @@ fn fits_into_memory(file: &File, spec: &Spec) -> Result<(), FileProblem> {
 fn check_nic(nic: &NicSpec) -> Result<(), VmProblem> {
     let NicSpec { bridge, options, .. } = nic;
     let interface = |name: &str| Path::new("/sys/class/net").join(name);
-    let tap = &options.tap;
-    if !tap.is_empty() {
+    if let Some(tap) = nic.existing_tap() {
         let is_tap = interface(tap).join("tun_flags").exists();
-        return if is_tap { Ok(()) } else { Err(VmProblem::NoTap { tap: tap.clone() }) };
+        return if is_tap { Ok(()) } else { Err(VmProblem::NoTap { tap: tap.to_owned() }) };
     }
     let bridge_files = interface(bridge).join("bridge");
     if !bridge_files.is_dir() {
         return Err(VmProblem::NoBridge { bridge: bridge.clone() });
     }
     let filters = std::fs::read_to_string(bridge_files.join("vlan_filtering"));
-    if options.vlan > 0 && !filters.is_ok_and(|text| text.trim() == "1") {
+    if (options.vlan > 0 || nic.has_trunk()) && !filters.is_ok_and(|text| text.trim() == "1") {
         return Err(VmProblem::NoVlanFiltering { bridge: bridge.clone() });
     }
     Ok(())

@@ -71,11 +71,13 @@ impl From<&VmSpec> for v1::Devices {
 
 impl From<&NicSpec> for v1::Nic {
     fn from(nic: &NicSpec) -> Self {
-        let NicOptions { tap, vlan, mbit_s, spoofing, isolated, link, slot, model } = &nic.options;
+        let NicOptions { tap: _, vlan, mbit_s, spoofing, isolated, link, slot, model } =
+            &nic.options;
         Self {
             bridge: nic.bridge.clone(),
             mac: nic.mac.map(|mac| mac.to_string()).unwrap_or_default(),
-            tap: tap.clone(),
+            tap: nic.existing_tap().unwrap_or_default().into(),
+            trunk: nic.trunk().map(|trunk| trunk.to_string()).unwrap_or_default(),
             vlan: (*vlan).into(),
             mbit_s: *mbit_s,
             spoofing: spoofing.as_str().into(),
@@ -113,7 +115,11 @@ impl TryFrom<v1::Nic> for NicSpec {
         let model = word("nics.model", nic.model, "give virtio or e1000", NicModel::from_word)?;
         let v1::Nic { tap, mbit_s, isolated, .. } = nic;
         let options = NicOptions { tap, vlan, mbit_s, spoofing, isolated, link, slot, model };
-        Ok(Self { bridge: nic.bridge, mac, options })
+        let spec = Self { bridge: nic.bridge, mac, options };
+        let (field, value) = ("nics.trunk", nic.trunk.clone());
+        let expected = "give either a tap device, or a bridge with at most 16 VLANs or ranges from 1 to 4094, \
+            like 10,20-29, or all";
+        spec.with_trunk(&nic.trunk).map_err(|_| ConvertError::Invalid { field, value, expected })
     }
 }
 
@@ -423,6 +429,7 @@ mod tests {
             "bridge=br0",
             "bridge=br0,mac=02:00:5e:10:00:01,vlan=7,mbit-s=9,spoofing=allow,isolated=yes,link=down,slot=2",
             "tap=tap7",
+            "bridge=br0,vlan=7,trunk=10+20-29",
         ] {
             let nic: NicSpec = words.parse().unwrap();
             assert_eq!(NicSpec::try_from(v1::Nic::from(&nic)).unwrap(), nic, "{words}");

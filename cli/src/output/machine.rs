@@ -420,6 +420,9 @@ fn nic_notes(nic: &v1::Nic, mac: String, attached: &v1::NicNetwork) -> String {
     if nic.vlan > 0 {
         notes.push(format!("VLAN {}", nic.vlan));
     }
+    if nic.has_trunk() {
+        notes.push(format!("trunk {}", nic.trunk));
+    }
     if nic.mbit_s > 0 {
         notes.push(format!("{} Mbit/s", nic.mbit_s));
     }

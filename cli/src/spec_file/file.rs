@@ -147,6 +147,7 @@ pub struct NicEntry {
     mac: String,
     tap: String,
     vlan: u32,
+    trunk: String,
     mbit_s: u32,
     spoofing: String,
     link: String,
@@ -157,8 +158,20 @@ pub struct NicEntry {
 
 impl NicEntry {
     pub fn into_arg(self) -> Result<NicArg, Failure> {
-        let Self { network, bridge, mac, tap, vlan, mbit_s, spoofing, link, slot, isolated, model } =
-            self;
+        let Self {
+            network,
+            bridge,
+            mac,
+            tap,
+            vlan,
+            trunk,
+            mbit_s,
+            spoofing,
+            link,
+            slot,
+            isolated,
+            model,
+        } = self;
         let network = word(network.as_deref(), parse::name)?;
         let is_placed = !bridge.is_empty() || !tap.is_empty() || vlan != 0;
         let bridge = match network {
@@ -171,6 +184,7 @@ impl NicEntry {
             mac,
             tap,
             vlan,
+            trunk,
             mbit_s,
             spoofing,
             link,

@@ -133,6 +133,8 @@ pub const CEPH_HOST_KEYS: u32 = 4;
 pub const COPY_NAMES: u32 = 4;
 /// From this version on, the loss of a host is recorded as an incident, and a task that is done can have a warning.
 pub const INCIDENTS: u32 = 4;
+/// From this version on, a NIC can have a trunk.
+pub const TRUNKS: u32 = 4;
 /// The highest version that this program supports.
 pub const LATEST: u32 = bellwether_types::capability::CLUSTER_VERSION;
 
@@ -178,9 +180,22 @@ impl Change {
         }
     }
 
+    fn has_trunk(&self) -> bool {
+        match self {
+            Self::CreateVm { spec, .. } | Self::Provision { spec, .. } => spec.has_trunk(),
+            Self::Reconfigure { hardware, .. }
+            | Self::ReconfigureNow { hardware, .. }
+            | Self::Placement(PlacementChange::Reconfigure { hardware, .. }) => {
+                hardware.iter().any(HardwareChange::has_trunk)
+            }
+            _ => false,
+        }
+    }
+
     /// The lowest cluster version at which this change may be proposed.
     pub fn min_version(&self) -> u32 {
-        self.version_of_command().max(self.version_of_settings())
+        let of_nics = if self.has_trunk() { TRUNKS } else { FIRST };
+        self.version_of_command().max(self.version_of_settings()).max(of_nics)
     }
 
     /// The version that the table of settings demands for the plain settings in this change.

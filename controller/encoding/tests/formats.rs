@@ -6,7 +6,7 @@ use bellwether_core::placement::topology::{DomainKind, TopologyChange};
 use bellwether_core::tasks::task::{Measures, StepEvent, TaskRequest};
 use bellwether_core::{Command, Member, State, TaskKind, version};
 use bellwether_encoding::{Convert, DecodeError, Encoding, decode, decode_state, encode_state, pb};
-use bellwether_types::vm::{DiskSpec, Spec, VmOptions, VmSpec};
+use bellwether_types::vm::{DiskSpec, NicSpec, Spec, VmOptions, VmSpec};
 use bellwether_types::{
     Arbiter, BootId, ClusterId, MemberRole, NodeId, Ports, RestartPolicy, TaskId, VmId, VmRules,
 };
@@ -161,6 +161,14 @@ fn labels_and_the_reserve_are_kept_in_commands_and_snapshots() {
 }
 
 /// The types crate still exposes this serde encoding of `VmSpec`, although replicated data no longer uses it.
+#[test]
+fn a_trunk_is_kept_in_the_encoding() {
+    let nic: NicSpec = "bridge=br0,vlan=7,trunk=10+20-29".parse().unwrap();
+    let wire: pb::NicSpec = nic.to_wire();
+    assert_eq!(wire.options.as_ref().unwrap().tap, "trunk:10,20-29");
+    assert_eq!(NicSpec::from_wire(wire).unwrap(), nic);
+}
+
 #[test]
 fn vm_spec_without_newer_fields_keeps_its_postcard_bytes() {
     let mut spec = state_of(STATE_1).unwrap().vms.into_values().next().unwrap().spec.base;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bellwether_core::State;
 use bellwether_core::dr::{Replication, Role};
 use bellwether_core::readiness::Status as Readiness;
-use bellwether_core::version::{SITE_SAFEGUARDS, THIRD_REVISION};
+use bellwether_core::version::{SITE_SAFEGUARDS, THIRD_REVISION, TRUNKS};
 use bellwether_core::vm::hardware::named_settings;
 use bellwether_proto::v1;
 use bellwether_types::vm::Revision;
@@ -168,9 +168,15 @@ fn vm_of_third_revision<'a>(state: &'a State, replication: &Replication) -> Opti
     Some(vm.spec.name.as_str())
 }
 
-/// Describes a named setting of the replicated VMs that a site with this cluster version refuses.
+/// Describes a named setting or a trunk of the replicated VMs that a site with this cluster version refuses.
 fn refused_setting(state: &State, replication: &Replication, version: u32) -> Option<String> {
     for vm in replication.vms.keys().filter_map(|id| state.vms.get(id)) {
+        if version < TRUNKS && vm.spec.has_trunk() {
+            return Some(format!(
+                "its release refuses the trunk, which a NIC of VM {} has; upgrade that site, or remove the trunk",
+                vm.spec.name
+            ));
+        }
         let mut settings = named_settings(&vm.changes);
         settings.extend(vm.spec.ext.settings.clone());
         if let Some(setting) = settings.newest().filter(|it| it.version > version) {

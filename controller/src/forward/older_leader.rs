@@ -95,6 +95,8 @@ const OPTIONAL_BACKUPS: Feature = Feature {
     version: version::SITE_SAFEGUARDS,
     instead: "leave that setting out",
 };
+const TRUNK: Feature =
+    Feature { what: "a NIC with a trunk", version: version::TRUNKS, instead: "leave it out" };
 const WEBHOOK_HEADERS: Feature = Feature {
     what: "a webhook with headers",
     version: version::WEBHOOK_HEADERS,
@@ -191,12 +193,16 @@ fn of_edit(edit: &v1::EditVmRequest) -> Option<Feature> {
 
 fn of_new_vm(request: &v1::CreateVmRequest) -> Option<Feature> {
     let named = request.spec.as_ref().and_then(|spec| of_settings(&spec.settings));
-    named.or(REVISIONS.if_used(request.needs_revisions()))
+    let has_trunk = request.spec.iter().flat_map(|spec| &spec.nics).any(v1::Nic::has_trunk);
+    named.or(TRUNK.if_used(has_trunk)).or(REVISIONS.if_used(request.needs_revisions()))
 }
 
 fn of_set_vm(message: &[u8]) -> Option<Feature> {
     let hardware = v1::SetVmRequest::decode(message).ok()?.hardware?;
-    of_settings(&hardware.settings).or(REVISIONS.if_used(hardware.needs_revisions()))
+    let has_trunk = hardware.add_nics.iter().chain(&hardware.set_nics).any(v1::Nic::has_trunk);
+    of_settings(&hardware.settings)
+        .or(TRUNK.if_used(has_trunk))
+        .or(REVISIONS.if_used(hardware.needs_revisions()))
 }
 
 fn of_definition(message: &[u8]) -> Option<Feature> {
@@ -287,6 +293,20 @@ mod tests {
         for method in ["Definitions/PlanVm", "Definitions/DefineVm"] {
             assert_needs_version_4(name, method, &define).await;
         }
+    }
+
+    #[tokio::test]
+    async fn a_trunk_is_not_forwarded_at_cluster_version_3() {
+        let nics = vec![v1::Nic { trunk: "10".into(), ..Default::default() }];
+        let spec = v1::VmSpec { nics: nics.clone(), ..Default::default() };
+        let create = v1::CreateVmRequest { spec: Some(spec), ..Default::default() };
+        assert_needs_version_4(TRUNK.what, "Admin/CreateVm", &create).await;
+        let hardware = v1::HardwareChanges { set_nics: nics, ..Default::default() };
+        let set = v1::SetVmRequest { hardware: Some(hardware), ..Default::default() };
+        assert_needs_version_4(TRUNK.what, "Admin/SetVm", &set).await;
+        let nics = vec![v1::NicDefinition { trunk: Some("10".into()), ..Default::default() }];
+        let define = defining(v1::VmDefinition { nics, ..Default::default() });
+        assert_needs_version_4("nics.trunk", "Definitions/DefineVm", &define).await;
     }
 
     #[tokio::test]

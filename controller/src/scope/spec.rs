@@ -161,11 +161,14 @@ impl Scope {
             if spoofs(&nic) {
                 self.require(Permission::HostPaths, "", "a NIC with spoofing=allow")?;
             }
+            if nic.has_trunk() {
+                self.require(Permission::HostPaths, "", "a NIC with a trunk")?;
+            }
             let network = state.catalog.networks.iter().find(|(_, network)| network.has(&nic));
             let is_usable = network.is_some_and(|(name, _)| {
                 self.may_use(state, &after.profile.pool, |pool| pool.networks.contains(name))
             });
-            if !is_usable || !nic.options.tap.is_empty() {
+            if !is_usable || nic.existing_tap().is_some() {
                 return Err(Error::denied(format!(
                     "NIC {mac} is not on a network that you may use for this VM; see `bell network list`. A \
                      bridge, VLAN or tap device needs the permission host.paths"
@@ -280,7 +283,8 @@ fn settings_outside_profile(vm: &Vm) -> Values {
 /// Whether the changed NIC has no more network access than the old one.
 fn is_same_port(old: &NicSpec, new: &NicSpec) -> bool {
     let (was, is) = (&old.options, &new.options);
-    (&old.bridge, was.vlan, &was.tap) == (&new.bridge, is.vlan, &is.tap)
+    (&old.bridge, was.vlan, old.existing_tap()) == (&new.bridge, is.vlan, new.existing_tap())
+        && (!new.has_trunk() || new.trunk() == old.trunk())
         && (is.isolated || !was.isolated)
 }
 

@@ -140,7 +140,7 @@ fn group(vm: &mut Vm, name: &str) {
 }
 
 /// Each edit, and whether the pool's operator and the cluster's operator may make it.
-const EDITS: [(Edit, [bool; 2]); 21] = [
+const EDITS: [(Edit, [bool; 2]); 22] = [
     (|vm| disk(vm, "/s/own", DiskFormat::Raw), [true, true]),
     (|vm| disk(vm, "/s/debian", DiskFormat::Raw), [true, true]),
     (|vm| disk(vm, "/s/theirs", DiskFormat::Raw), [false, true]),
@@ -154,6 +154,7 @@ const EDITS: [(Edit, [bool; 2]); 21] = [
     (|vm| nic(vm, "bridge=br1"), [false, true]),
     (|vm| nic(vm, "bridge=br0,mac=02:00:5e:10:00:01"), [false, true]),
     (|vm| nic(vm, "bridge=br0,vlan=7"), [false, false]),
+    (|vm| nic(vm, "bridge=br0,trunk=7"), [false, false]),
     (|vm| nic(vm, "bridge=br0,spoofing=allow"), [false, false]),
     (|vm| nic(vm, "tap=tap0"), [false, false]),
     (|vm| vm.spec.priority = 1, [false, true]),

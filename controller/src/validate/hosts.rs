@@ -2,6 +2,7 @@
 
 use bellwether_core::state::{Node, State};
 use bellwether_proto::v1;
+use bellwether_types::vm::NicSpec;
 use futures::{StreamExt, stream};
 
 use super::{Fault, Validation};
@@ -51,10 +52,25 @@ fn selftest_request(state: &State) -> v1::SelftestRequest {
     let nics = state.vms.values().flat_map(|vm| &vm.spec.nics);
     for nic in nics.filter(|nic| !nic.bridge.is_empty()) {
         let vlans = &mut request.bridges.entry(nic.bridge.clone()).or_default().vlans;
-        let vlan = nic.options.vlan.into();
-        if vlan != 0 && !vlans.contains(&vlan) {
-            vlans.push(vlan);
+        for vlan in expected_vlans(nic) {
+            if !vlans.contains(&vlan.into()) {
+                vlans.push(vlan.into());
+            }
         }
     }
     request
+}
+
+/// The VLANs of a NIC that an uplink should carry. A wide range of a trunk, such as `all`, does not say which are in use.
+fn expected_vlans(nic: &NicSpec) -> Vec<u16> {
+    const RANGE_LEN_MAX: usize = 16;
+    let mut vlans = Vec::new();
+    if nic.options.vlan != 0 {
+        vlans.push(nic.options.vlan);
+    }
+    if let Some(trunk) = nic.trunk() {
+        let narrow = trunk.ranges().iter().filter(|range| range.len() <= RANGE_LEN_MAX);
+        vlans.extend(narrow.cloned().flatten());
+    }
+    vlans
 }

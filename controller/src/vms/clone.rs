@@ -171,7 +171,7 @@ fn draft_clone(
     id: VmId,
     name: &str,
 ) -> Result<(Vm, Vec<String>), Error> {
-    if source.spec.nics.iter().any(|nic| !nic.options.tap.is_empty()) {
+    if source.spec.has_existing_tap() {
         return Err(Error::refused(format!(
             "VM {} has a NIC on an existing tap device, which two VMs cannot share; remove that NIC first",
             source.spec.name

@@ -49,6 +49,9 @@ pub const LUKS: &str = "luks";
 /// The VMM takes thin checkpoints, and preserves their blocks.
 pub const THIN_CHECKPOINTS: &str = "thin-checkpoints";
 
+/// The VMM gives a NIC's bridge port the VLANs of its trunk.
+pub const TRUNK: &str = "trunk";
+
 /// The capabilities of the VMM of this release, apart from those of named settings.
 pub const OF_VMM: &[&str] = &[
     STATE_DISK_FILES,
@@ -64,6 +67,7 @@ pub const OF_VMM: &[&str] = &[
     STANDBY,
     LUKS,
     THIN_CHECKPOINTS,
+    TRUNK,
 ];
 
 /// The capabilities of the VMM of this release, with one for each named setting.
@@ -109,6 +113,8 @@ pub const RESUMABLE_FILES: &str = "resumable-files";
 pub const NETWORKS: &str = "networks";
 /// The agent limits NICs to their own source addresses, on networks that ask for that.
 pub const ADDRESS_FILTER: &str = "address-filter";
+/// The agent passes the trunk of a NIC on to its VMM.
+pub const TRUNK_NICS: &str = "trunk-nics";
 /// The agent relays what guest agents report: it serves `HostGuests`.
 pub const GUEST_SERVICES: &str = "guest-services";
 /// The agent runs data movers: it serves `HostBackups`.

@@ -55,6 +55,9 @@ impl FromStr for NicSpec {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let nic: vm::NicSpec = text.parse()?;
+        if nic.has_trunk() {
+            return Err("this program does not support trunk; leave it out".into());
+        }
         match nic.options.model {
             vm::NicModel::Virtio => Ok(nic.into()),
             model => Err(format!("this program does not support model={model}; use a virtio NIC")),

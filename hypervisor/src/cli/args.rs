@@ -86,7 +86,8 @@ pub struct MachineArgs {
     /// Attach a NIC (repeatable): bridge=NAME for an existing Linux bridge (needs CAP_NET_ADMIN), or tap=NAME for
     /// an unused tap device. Options: mac=ADDRESS, vlan=N (VLAN of the bridge port), bandwidth=RATE (limit in
     /// each direction, such as 100Mbit), spoofing=allow (allow other source MAC addresses), isolated=yes (block traffic
-    /// to and from other isolated NICs on the bridge), slot=N, model=virtio|e1000.
+    /// to and from other isolated NICs on the bridge), slot=N, model=virtio|e1000, trunk=10+20-29|all (VLANs
+    /// whose tagged frames it carries).
     #[arg(long = "nic", value_name = "NIC")]
     pub nics: Vec<NicSpec>,
     /// Where to send serial output: stdio, or file=FILE to append to a file. By default it is available only

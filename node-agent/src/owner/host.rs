@@ -10,7 +10,8 @@ use bellwether_agent_core::{
 };
 use bellwether_agent_steps::{Code, Command as _, Done, Failure, Host, Verb, VmmError};
 use bellwether_proto::{ConvertError, v1};
-use bellwether_types::{Arbiter, Epoch, StateFileRef, VmId};
+use bellwether_types::vm::NicSpec;
+use bellwether_types::{Arbiter, Epoch, StateFileRef, VmId, capability};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, timeout};
 
@@ -333,6 +334,7 @@ impl Host for VmHost {
                     |it: ConvertError| Failure::failed(Code::InvalidArgument, it.to_string());
                 let devices = wanted.clone().map(Devices::try_from).transpose().map_err(invalid)?;
                 if let Some(devices) = &devices {
+                    check_trunks(vmm, devices).await?;
                     grants::allow_devices(self, devices).await?;
                 }
                 let (mut client, request) =
@@ -383,6 +385,19 @@ impl Host for VmHost {
             _ => Done::Other(Reply::Connection(vmm.clone())),
         })
     }
+}
+
+/// Refuses to hotplug a trunk into a VMM that was started before its node's upgrade. It would add a plain NIC.
+async fn check_trunks(vmm: &Vmm, wanted: &Devices) -> Result<(), Failure> {
+    if !wanted.nics.iter().any(NicSpec::has_trunk) {
+        return Ok(());
+    }
+    let (status, _) = vmm.status().await?;
+    if status.capabilities.iter().any(|name| name == capability::TRUNK) {
+        return Ok(());
+    }
+    let text = "the VM's running VMM is too old for a trunk; migrate or restart the VM";
+    Err(Failure::failed(Code::InvalidArgument, text.to_owned()))
 }
 
 /// Maps the error of a save to the status code for its cause.

@@ -49,6 +49,7 @@ impl v1::VmDefinition {
             removed.reset("nics.spoofing", &mut nic.spoofing);
             removed.reset("nics.slot", &mut nic.slot);
             removed.reset("nics.link", &mut nic.link);
+            removed.reset("nics.trunk", &mut nic.trunk);
         }
         removed.0
     }

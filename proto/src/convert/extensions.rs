@@ -30,6 +30,13 @@ fn has_revised_disk(disks: &[v1::Disk]) -> bool {
     disks.iter().any(|it| it.has_large_sectors() == Ok(true) || it.serial == SECOND_CD_SERIAL)
 }
 
+impl v1::Nic {
+    /// Whether a leader of release 0.3 would silently ignore a part of this.
+    pub fn has_trunk(&self) -> bool {
+        !matches!(self.trunk.as_str(), "" | "none")
+    }
+}
+
 impl v1::CreateVmRequest {
     /// Whether a leader of release 0.2 would silently ignore a part of this.
     pub fn needs_revisions(&self) -> bool {

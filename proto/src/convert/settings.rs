@@ -176,9 +176,11 @@ impl From<&Setting> for v1::NamedSetting {
 /// The prefixes of the keys in a record's `values` that repeat its named settings. No guest's value has a colon in its key.
 const PRESENT_PREFIX: &str = "setting:";
 const PENDING_PREFIX: &str = "pending-setting:";
+/// The prefix of those that repeat a trunk. The NIC's position follows it.
+const TRUNK_PREFIX: &str = "trunk:";
 
 impl v1::BackedUpVm {
-    /// Repeats the named settings in `values`. Releases 0.2 and 0.3 would drop the maps `settings` unnoticed. But their
+    /// Repeats the named settings and the trunks in `values`. Releases 0.2 and 0.3 would drop them unnoticed. But their
     /// data movers pass `values` on, and their controllers refuse a record with such a key.
     pub fn guard_named_settings(&mut self) {
         for (name, text) in self.spec.iter().flat_map(|spec| &spec.settings) {
@@ -186,6 +188,11 @@ impl v1::BackedUpVm {
         }
         for (name, text) in self.pending.iter().flat_map(|pending| &pending.settings) {
             self.values.insert(format!("{PENDING_PREFIX}{name}"), text.clone());
+        }
+        for (position, nic) in self.spec.iter().flat_map(|spec| &spec.nics).enumerate() {
+            if nic.has_trunk() {
+                self.values.insert(format!("{TRUNK_PREFIX}{position}"), nic.trunk.clone());
+            }
         }
     }
 
@@ -196,6 +203,12 @@ impl v1::BackedUpVm {
                 self.spec.get_or_insert_default().settings.insert(name.into(), text);
             } else if let Some(name) = key.strip_prefix(PENDING_PREFIX) {
                 self.pending.get_or_insert_default().settings.insert(name.into(), text);
+            } else if let Some(position) = key.strip_prefix(TRUNK_PREFIX) {
+                // A restore without NICs has removed them by now.
+                let mut nics = self.spec.iter_mut().flat_map(|spec| &mut spec.nics);
+                if let Some(nic) = position.parse().ok().and_then(|position| nics.nth(position)) {
+                    nic.trunk = text;
+                }
             } else {
                 self.values.insert(key, text);
             }
@@ -248,5 +261,18 @@ mod tests {
         let mut vm = v1::Vm { spec: Some(spec), rules: Some(rules), ..Default::default() };
         vm.take_settings(&mut left);
         assert_eq!(vm.next_settings(), examples());
+    }
+
+    #[test]
+    fn a_trunk_survives_a_data_mover_that_drops_it() {
+        let record_of = |trunk: &str| {
+            let nics = vec![v1::Nic::default(), v1::Nic { trunk: trunk.into(), ..<_>::default() }];
+            v1::BackedUpVm { spec: Some(v1::VmSpec { nics, ..<_>::default() }), ..<_>::default() }
+        };
+        let mut guarded = record_of("10,20-29");
+        guarded.guard_named_settings();
+        let mut passed_on = v1::BackedUpVm { values: guarded.values, ..record_of("") };
+        passed_on.recover_named_settings();
+        assert_eq!(passed_on, record_of("10,20-29"));
     }
 }

@@ -38,6 +38,7 @@ const NIC: &[Attribute] = &[
     Attribute("mac", Text, Free),
     Attribute("model", Word("virtio e1000"), Free),
     Attribute("mbit_s", Number, Zero),
+    Attribute("trunk", Text, Given),
     Attribute("isolated", Flag, Given),
     Attribute("spoofing", Word("deny allow"), Given),
     Attribute("slot", Number, Given),

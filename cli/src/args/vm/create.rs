@@ -53,7 +53,8 @@ pub struct CreateArgs {
     ///
     /// Further comma-separated options: mac=ADDRESS, vlan=N, bandwidth=RATE (limit in each direction, such as
     /// 100Mbit or 10Gbit), spoofing=allow (allow other source addresses), isolated=yes (block traffic between
-    /// isolated NICs on the same bridge and node), link=down, slot=N, model=virtio|e1000.
+    /// isolated NICs on the same bridge and node), link=down, slot=N, model=virtio|e1000,
+    /// trunk=10+20-29|all|none (VLANs whose tagged frames it carries).
     #[arg(long = "nic", value_name = "NIC", value_parser = parse::nic)]
     pub nics: Vec<NicArg>,
     /// Create the VM without a NIC

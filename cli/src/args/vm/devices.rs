@@ -205,7 +205,8 @@ pub struct NicArgs {
     /// Further comma-separated options: mac=ADDRESS, vlan=N, bandwidth=RATE (limit in each direction, such as
     /// 100Mbit or 10Gbit), spoofing=allow (allow other source addresses), isolated=yes (block traffic between
     /// isolated NICs on the same bridge and node), link=down (only when adding a NIC), slot=N,
-    /// model=virtio|e1000.
+    /// model=virtio|e1000,
+    /// trunk=10+20-29|all|none (VLANs whose tagged frames it carries).
     #[arg(value_parser = parse::nic)]
     pub nic: NicArg,
 }

@@ -41,7 +41,7 @@ pub enum VmCommand {
     /// affinity, anti_affinity, start_after, pool, tags,
     /// cloud_init (hostname, user, ssh_key_files, user_data_file, address, gateway, dns), disks
     /// (each with size, storage, image, name, path, format, read_only, serial, on_error, discard, cache, mib_s, iops,
-    /// burst_ms, slot, bus, sector_bytes), nics (network, bridge, tap, mac, vlan, mbit_s, spoofing, isolated, link, slot, model),
+    /// burst_ms, slot, bus, sector_bytes), nics (network, bridge, tap, mac, vlan, trunk, mbit_s, spoofing, isolated, link, slot, model),
     /// os, cdrom, cdrom2, disk_bus, machine_revision, clock_offset_minutes, fault_tolerance, monitor (command,
     /// interval, failures, start_period, restart, delays_dependents) and hardware (machine, firmware, secure_boot,
     /// display, boot_order, tpm, hyperv). Options on the command line override the file.

@@ -230,7 +230,7 @@ fn wanted_disk(arg: &DiskArg, known: &Known<'_>) -> WantedDisk {
 fn wanted_nic(arg: &NicArg, known: &Known<'_>) -> Result<WantedNic, Failure> {
     #[rustfmt::skip]
     let v1::Nic {
-        bridge, mac, tap, vlan, mbit_s, spoofing, link, slot, isolated, model, network: _,
+        bridge, mac, tap, vlan, mbit_s, spoofing, link, slot, isolated, model, trunk, network: _,
     } = v1::Nic::from(&arg.spec);
     let place = match arg.network.clone() {
         None => Place::Host { label: format!("{bridge}{tap}"), bridge, vlan, tap },
@@ -250,6 +250,7 @@ fn wanted_nic(arg: &NicArg, known: &Known<'_>) -> Result<WantedNic, Failure> {
         model: Some(model),
         slot,
         spoofing: Some(spoofing),
+        trunk: Some(trunk),
     })
 }
 

@@ -144,6 +144,9 @@ pub async fn delete_disk(cluster: &Cluster, name: &str, path: &str) -> Result<()
 }
 
 pub async fn nic(cluster: &Cluster, arg: &NicArg) -> Result<v1::Nic, Failure> {
+    // A leader of release 0.3 would silently ignore a trunk.
+    crate::commands::access::require_version(cluster, 4, "trunk NICs", arg.spec.has_trunk())
+        .await?;
     let Some(name) = &arg.network else { return Ok(v1::Nic::from(&arg.spec)) };
     match find_network(cluster, name).await? {
         Some(network) => Ok(on_network(&arg.spec, network)),

@@ -122,6 +122,10 @@ impl Omitted<'_> {
         if !self.given.contains("network") && !self.given.contains("tap") {
             self.option(&format!("vlan={}", old.vlan), &old.vlan, &mut new.vlan);
         }
+        if !self.given.contains("tap") {
+            let written = format!("trunk={}", old.trunk.replace(',', "+"));
+            self.option(&written, &old.trunk, &mut new.trunk);
+        }
         self.option(&format!("bandwidth={}Mbit", old.mbit_s), &old.mbit_s, &mut new.mbit_s);
         self.option(&format!("spoofing={}", old.spoofing), &old.spoofing, &mut new.spoofing);
         self.option("isolated=yes", &old.isolated, &mut new.isolated);
@@ -185,11 +189,13 @@ mod tests {
 
     #[test]
     fn omitted_options_of_a_nic_are_kept_or_named() {
-        let others = "vlan=7,bandwidth=10Mbit,spoofing=allow,isolated=yes,model=e1000";
+        let others =
+            "vlan=7,trunk=10+20-29,bandwidth=10Mbit,spoofing=allow,isolated=yes,model=e1000";
         let old = format!("bridge=br0,{others}");
         assert_eq!(set_nic(&old, "bridge=br1", false), (nic_of("bridge=br1"), others.into()));
         assert_eq!(set_nic(&old, "bridge=br1", true).0, nic_of(&format!("bridge=br1,{others}")));
         assert_eq!(set_nic(&old, "isolated=no", true).0, nic_of(&old.replace("yes", "no")));
         assert_eq!(set_nic(&old, "network=lan", true).0.vlan, 0);
+        assert_eq!(set_nic(&old, "trunk=none", true).0.trunk, "");
     }
 }

@@ -26,6 +26,7 @@ impl State {
         mut network: Network,
     ) -> Applied {
         self.check_new_network(&name, &network)?;
+        self.check_not_bypassed(&name, &network)?;
         if let Some(overlay) = &mut network.overlay {
             self.catalog.last_network += 1;
             overlay.id = self.catalog.last_network;
@@ -192,6 +193,8 @@ impl State {
         rules: Vec<FirewallRule>,
     ) -> Applied {
         check_rule_count(rules.len())?;
+        let with_rules = Network { firewall: rules.clone(), ..self.network(name)?.clone() };
+        self.check_not_bypassed(name, &with_rules)?;
         let network = self.catalog.networks.get_mut(name).ok_or_else(|| no_network(name))?;
         if network.firewall == rules {
             return Ok(Outcome::Unchanged);
@@ -245,8 +248,10 @@ impl State {
         }
     }
 
-    /// Refuses a VM if one of its NICs is on a network that has no free address left.
-    pub fn check_addresses(&self, vm: &Vm) -> Result<(), Rejection> {
+    /// Refuses a VM if one of its NICs is on a network that has no free address left, or has a trunk that bypasses a
+    /// network's rules.
+    pub fn check_networks(&self, vm: &Vm) -> Result<(), Rejection> {
+        self.check_trunks(vm)?;
         let (_, error) = self.attachments_for(vm);
         match error {
             Some(error) => Err(error),
@@ -345,7 +350,7 @@ pub fn all_nics(vm: &Vm) -> Vec<(Mac, NicSpec)> {
 }
 
 /// The NICs that the VM would get by restoring a checkpoint, or by undoing such a restore.
-fn past_nics(vm: &Vm) -> Vec<(Mac, NicSpec)> {
+pub(super) fn past_nics(vm: &Vm) -> Vec<(Mac, NicSpec)> {
     let taken = vm.checkpoints.iter().filter_map(|checkpoint| checkpoint.taken.as_ref());
     let specs = taken.map(|taken| &taken.spec).chain(&vm.untouched);
     let named = |(index, nic): (u8, &NicSpec)| {

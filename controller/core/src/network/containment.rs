@@ -94,9 +94,10 @@ impl State {
     /// Refuses a specification that has both a disk from a quarantined VM and a NIC on an existing tap device. The VM
     /// would inherit the quarantine, but such a NIC cannot be quarantined.
     pub(crate) fn check_containable(&self, spec: &Spec) -> Result<(), Rejection> {
-        let has_tap = spec.nics.iter().any(|nic| !nic.options.tap.is_empty());
         let marked = spec.disks.iter().find(|it| self.quarantine_of_disk(&it.path).is_some());
-        if has_tap && let Some(disk) = marked {
+        if spec.has_existing_tap()
+            && let Some(disk) = marked
+        {
             return Err(Rejection::conflict(format!(
                 "VM {}: the disk {} comes from a quarantined VM, and a NIC on an existing tap device cannot be \
                  quarantined; leave that NIC out until the VM is released",

@@ -10,6 +10,7 @@
 pub mod address_filter;
 pub(crate) mod apply;
 pub mod containment;
+mod trunks;
 
 use core::net::Ipv4Addr;
 

@@ -132,7 +132,7 @@ impl State {
             return Ok(None);
         }
         let next = Vm { changes: changes.clone(), ..vm.clone() };
-        self.check_addresses(&next)?;
+        self.check_networks(&next)?;
         vm.check_not_moving()?;
         vm.check_not_reverting()?;
         let spec = hardware::changed(vm, &changes).spec;
@@ -145,6 +145,7 @@ impl State {
         if next.has_encrypted_disk() && !vm.has_encrypted_disk() {
             self.check_can_encrypt()?;
         }
+        self.check_can_plug_trunks(vm, &changes)?;
         drives::check_nvram(&spec)?;
         vm.check_stays_quarantined(&spec)?;
         self.check_disks_free(&spec)?;

@@ -46,4 +46,5 @@ mod standby;
 mod storage_fencing;
 mod tokens;
 mod topology;
+mod trunks;
 mod work;

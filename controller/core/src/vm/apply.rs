@@ -47,7 +47,7 @@ impl State {
         drives::check_nvram(spec)?;
         self.check_disks_free(spec)?;
         self.check_restoring(vm)?;
-        self.check_addresses(vm)?;
+        self.check_networks(vm)?;
         self.check_affinity(vm)?;
         self.check_rules(id, &spec.name, rules)
     }

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::str::FromStr;
 
-use bellwether_core::version::{BY_ID, CATALOG, REVISIONS, THIRD_REVISION};
+use bellwether_core::version::{BY_ID, CATALOG, REVISIONS, THIRD_REVISION, TRUNKS};
 use bellwether_core::vm::hardware::drives::is_cd;
 use bellwether_core::vm::hardware::named_settings;
 use bellwether_core::vm::portable::{Forward, NicSettings, PortableVm, Purpose};
@@ -53,13 +53,12 @@ pub fn revive(
         record.networks.clear();
     }
     let Recorded { portable, mut notes } = read(state, &record, name)?;
-    let own_tap = portable.spec.nics.iter().find(|nic| !nic.options.tap.is_empty());
-    if let Some(nic) = own_tap
+    let own_tap = portable.spec.nics.iter().find_map(NicSpec::existing_tap);
+    if let Some(tap) = own_tap
         && nics == Nics::NewAddresses
     {
         return Err(Error::refused(format!(
-            "the VM has a NIC on the tap device {}, which two VMs cannot share; {WITHOUT_NICS}",
-            nic.options.tap
+            "the VM has a NIC on the tap device {tap}, which two VMs cannot share; {WITHOUT_NICS}"
         )));
     }
     if !portable.changes.is_empty() || !record.other_pending.is_empty() {
@@ -162,6 +161,9 @@ fn check_version(state: &State, portable: &PortableVm) -> Result<(), Error> {
     if spec.ext.revision >= Revision::Third {
         needed = needed.max(THIRD_REVISION);
     }
+    if spec.has_trunk() {
+        needed = needed.max(TRUNKS);
+    }
     // Every cluster that has records has the settings of version `CATALOG`.
     if needed > state.version.max(CATALOG) {
         return Err(Error::refused(format!(
@@ -234,6 +236,13 @@ fn read_nic(
                  network create`, or {WITHOUT_NICS}"
             ))
         })?;
+        if nic.has_trunk() && network.overlay.is_some() {
+            return Err(Error::refused(format!(
+                "the VM had a trunk on network {}, which has no VLANs in this cluster; create it with the kind \
+                 bridge, or {WITHOUT_NICS}",
+                old.network
+            )));
+        }
         (nic.bridge, nic.options.vlan) = (network.bridge.clone(), network.vlan);
     }
     let own = firewall.iter().skip(if is_quarantined { QUARANTINE_RULES.len() } else { 0 });

@@ -107,7 +107,7 @@ impl Settings {
                 ProfileChange::SetQuarantine { quarantine, by: by.into() },
             )
             .await?;
-        } else if vm.spec.nics.iter().any(|nic| !nic.options.tap.is_empty()) {
+        } else if vm.spec.has_existing_tap() {
             return Err(Error::refused(format!(
                 "the backup is of a quarantined VM, and its NIC on a tap device cannot be quarantined; {WITHOUT_NICS}"
             )));

@@ -256,6 +256,8 @@ impl Trial<'_> {
         }
         let bridge =
             self.task.controller.state().network(&self.name).map_err(refusal)?.bridge.clone();
+        // Otherwise the trunks would return from the record's values.
+        record.recover_named_settings();
         for nic in record.spec.iter_mut().flat_map(|it| &mut it.nics) {
             *nic = v1::Nic {
                 bridge: bridge.clone(),

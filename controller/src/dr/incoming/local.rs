@@ -11,6 +11,7 @@ use bellwether_core::vm::portable::Purpose;
 use bellwether_core::vm::profile::{Attachment, Edit, Profile};
 use bellwether_core::{HardwareChange, State, Vm, all_nics};
 use bellwether_proto::v1;
+use bellwether_types::network::is_overlay_bridge;
 use bellwether_types::spec::NAME_LEN_MAX;
 use bellwether_types::text::excerpt;
 use bellwether_types::vm::{NicSpec, Spec};
@@ -56,7 +57,7 @@ pub fn local_vm(
 pub fn check_creatable(state: &State, vm: &mut Vm) -> Result<(), Error> {
     vm.rules.start_after.retain(|other| state.vms.contains_key(other));
     if state.vms.contains_key(&vm.id) {
-        state.check_addresses(vm).map_err(refusal)
+        state.check_networks(vm).map_err(refusal)
     } else {
         state.check_replica_vm(vm).map_err(refusal)
     }
@@ -221,7 +222,10 @@ impl<'a> Arrival<'a> {
         // the VM is quarantined, because the cluster does not filter such a device's traffic.
         let is_quarantined = record.quarantined;
         let may_return =
-            |(nic, _): &(NicSpec, String)| !is_quarantined || nic.options.tap.is_empty();
+            |(nic, _): &(NicSpec, String)| !is_quarantined || nic.existing_tap().is_none();
+        let is_limited = site.is_some_and(|it| it.only_mapped_networks);
+        // The trunks must be back in their NICs before they are checked.
+        record.recover_named_settings();
         let nics = record.spec.iter_mut().flat_map(|spec| &mut spec.nics);
         for (nic, old) in nics.zip(&mut record.networks) {
             let theirs = network_name(nic, old);
@@ -229,7 +233,8 @@ impl<'a> Arrival<'a> {
             let mapped = mapped.or_else(|| site?.networks.get(&theirs));
             let had = kept.and_then(|kept| nic_of(kept, old.mac.parse().ok()?)).filter(may_return);
             let name = mapped.unwrap_or(&theirs);
-            let is_barred = mapped.is_none() && site.is_some_and(|it| it.only_mapped_networks);
+            let is_barred = mapped.is_none() && is_limited;
+            let own = had.as_ref().filter(|_| self.is_home).map(|(nic, _)| nic.clone());
             let (place, network) = match (self.state.network(name), had) {
                 (_, Some(had)) if is_barred && self.is_home => had,
                 _ if is_barred => return Err(self.barred(sent, &theirs)),
@@ -243,9 +248,15 @@ impl<'a> Arrival<'a> {
                 }
                 (Err(_), _) => return Err(self.unmapped(sent, &theirs, name)),
             };
-            nic.isolated &= place.options.tap.is_empty();
-            (nic.bridge, nic.tap, nic.vlan) =
-                (place.bridge, place.options.tap, place.options.vlan.into());
+            if nic.has_trunk() {
+                check_trunk_fits(&sent.name, &place)?;
+                if is_limited && !own.is_some_and(|own| has_same_trunk(&own, nic, &place)) {
+                    return Err(barred_trunk(&sent.name));
+                }
+            }
+            let tap = place.existing_tap().unwrap_or_default().to_owned();
+            nic.isolated &= tap.is_empty();
+            (nic.bridge, nic.tap, nic.vlan) = (place.bridge, tap, place.options.vlan.into());
             old.network = network;
         }
         Ok(())
@@ -329,6 +340,29 @@ fn alternatives(name: &str, site: &str) -> impl Iterator<Item = String> + use<> 
         let suffix = if number == 1 { String::new() } else { format!("-{number}") };
         format!("{}{suffix}", &stem[..stem.len().min(NAME_LEN_MAX - suffix.len())])
     })
+}
+
+/// Refuses to put a NIC with a trunk in a place that has no VLANs.
+fn check_trunk_fits(vm: &str, place: &NicSpec) -> Result<(), Error> {
+    if place.existing_tap().is_none() && !is_overlay_bridge(&place.bridge) {
+        return Ok(());
+    }
+    Err(Error::refused(format!(
+        "VM {vm} has a NIC with a trunk, and its network at the recovery site has no VLANs; map it to a network of \
+         the kind bridge"
+    )))
+}
+
+/// Whether an arriving NIC gets only the trunk that it had at this site, on the same bridge.
+fn has_same_trunk(own: &NicSpec, arriving: &v1::Nic, place: &NicSpec) -> bool {
+    own.bridge == place.bridge && own.has_trunk() && own.trunk() == arriving.trunk.parse().ok()
+}
+
+fn barred_trunk(vm: &str) -> Error {
+    Error::refused(format!(
+        "VM {vm} has a NIC with a trunk, and the recovery site allows only mapped networks; remove the trunk, or \
+         lift that limit there"
+    ))
 }
 
 /// A NIC of a VM, and the name of its network, if it is on one.

@@ -153,6 +153,28 @@ fn a_plain_bridge_or_tap_needs_a_mapping() {
 }
 
 #[test]
+fn a_trunk_arrives_only_on_a_bridge_of_a_site_that_allows_any_network() {
+    let (mut state, mut vm) = (here("10.1.0.0/24"), web("/there"));
+    vm.spec.nics = vec!["bridge=theirs0,trunk=10".parse().unwrap()];
+    let refused = local(&state, &vm, None).unwrap_err();
+    assert!(refused.message().contains("has no VLANs"), "{refused}");
+
+    let office = Network { bridge: "br0".into(), ..Default::default() };
+    state.catalog.networks.insert("office".into(), office);
+    state.dr.sites.get_mut(&PEER).unwrap().networks.insert("lan".into(), "office".into());
+    state.version = bellwether_core::version::TRUNKS - 1;
+    let refused = local(&state, &vm, None).unwrap_err();
+    assert!(refused.message().contains("needs cluster version 4"), "{refused}");
+    state.version += 1;
+    let nics = local(&state, &vm, None).unwrap().spec.base.nics;
+    assert_eq!((nics[0].bridge.as_str(), nics[0].trunk()), ("br0", "10".parse().ok()));
+
+    state.dr.sites.get_mut(&PEER).unwrap().only_mapped_networks = true;
+    let refused = local(&state, &vm, None).unwrap_err();
+    assert!(refused.message().contains("only mapped networks"), "{refused}");
+}
+
+#[test]
 fn a_site_can_be_limited_to_mapped_networks() {
     let (mut state, vm) = (here("10.1.0.0/24"), web("/there"));
     state.dr.sites.get_mut(&PEER).unwrap().only_mapped_networks = true;

@@ -51,7 +51,10 @@ impl Networks {
             let known = known.iter().find(|it| it.mac.parse::<Mac>().ok() == Some(mac));
             let key = match known {
                 Some(known) if !known.network.is_empty() => known.network.clone(),
-                _ => format!("{}/{}/{}", nic.bridge, nic.options.vlan, nic.options.tap),
+                _ => {
+                    let tap = nic.existing_tap().unwrap_or_default();
+                    format!("{}/{}/{tap}", nic.bridge, nic.options.vlan)
+                }
             };
             let name = format!("{test}-{}", self.0.len() + 1);
             let network =
@@ -112,8 +115,8 @@ pub fn bare_copy(state: &State, original: &Vm, id: VmId, test: &str) -> Vm {
     copy.into_vm(id).0
 }
 
-/// Gives a test VM the NICs of the original VM. The test networks must already exist. Returns a note for each MAC or IP
-/// address that could not be kept.
+/// Gives a test VM the NICs of the original VM. The test networks must already exist. Returns a note for each
+/// trunk, MAC address or IP address that could not be kept.
 pub fn add_nics(
     state: &State,
     copy: &mut Vm,
@@ -126,6 +129,13 @@ pub fn add_nics(
         let network = state.network(&port.network).map_err(refusal)?;
         nic.bridge.clone_from(&network.bridge);
         nic.options.vlan = network.vlan;
+        if nic.has_trunk() {
+            notes.push(format!(
+                "{name} has no trunk, because network {} has no VLANs",
+                port.network
+            ));
+        }
+        // This also removes the trunk.
         nic.options.tap.clear();
         nic.mac = Some(old_mac);
         let alone = copy.spec.clone().map(|it| VmSpec { nics: vec![nic.clone()], ..it });
@@ -197,6 +207,17 @@ mod tests {
         assert_eq!(free_name("web", |name| name == "web-test"), "web-test-2");
         let long = free_name(&"a".repeat(NAME_LEN_MAX), |name| name.ends_with("-test"));
         assert!(long.len() == NAME_LEN_MAX && long.ends_with("a-test-2"), "{long}");
+    }
+
+    #[test]
+    fn a_copy_loses_its_trunk() {
+        let (mut state, mut router) = (State::default(), web());
+        add_network(&mut state, "t-1", "10.1.0.0/24");
+        router.spec.nics = vec!["bridge=br0,trunk=10".parse().unwrap()];
+        let mut copy = bare_copy(&state, &router, id(2), "t");
+        let ports = [Port { network: "t-1".into(), address: None }];
+        let notes = add_nics(&state, &mut copy, &router, &ports).unwrap();
+        assert!(!copy.spec.has_trunk() && notes[0].contains("has no trunk"), "{notes:?}");
     }
 
     #[test]

@@ -192,6 +192,7 @@ impl Plan {
                 mac: wanted.mac().into(),
                 model: wanted.model().into(),
                 mbit_s: wanted.mbit_s(),
+                trunk: wanted.trunk().into(),
                 isolated: wanted.isolated(),
                 spoofing: wanted.spoofing().into(),
                 slot: wanted.slot,

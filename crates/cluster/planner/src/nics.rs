@@ -2,6 +2,7 @@
 
 use bellwether_proto::v1;
 use bellwether_types::text::excerpt;
+use bellwether_types::vm::Trunk;
 
 use crate::Planner;
 use crate::differences::Differences;
@@ -53,10 +54,20 @@ impl Planner<'_> {
         lines.set_bus_or_model("model", &mut nic.model, &wanted.model);
         lines.set_slot(&mut nic.slot, wanted.slot);
         lines.set("spoofing", &mut nic.spoofing, &wanted.spoofing);
+        lines.set("trunk", &mut nic.trunk, &wanted.trunk.as_deref().map(normal_trunk));
         self.plan.lines.devices.add_of_device(&format!("NIC {}", old.mac), lines);
         if nic != *old {
             self.plan.nics.change.push(ChangedNic { position, nic });
         }
+    }
+}
+
+/// A trunk as the cluster returns it. An invalid one is left for the cluster to refuse.
+fn normal_trunk(text: &str) -> String {
+    match Trunk::parse_optional(text) {
+        Ok(Some(trunk)) => trunk.to_string(),
+        Ok(None) => String::new(),
+        Err(_) => text.to_owned(),
     }
 }
 

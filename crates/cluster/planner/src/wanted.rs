@@ -164,6 +164,7 @@ pub struct WantedNic {
     pub model: Option<String>,
     pub slot: Option<u32>,
     pub spoofing: Option<String>,
+    pub trunk: Option<String>,
 }
 
 /// The network, bridge or TAP device of a NIC.

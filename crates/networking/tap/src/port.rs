@@ -1,7 +1,8 @@
-//! Configures a bridge port through rtnetlink(7): its VLAN, isolation, alias and operational state.
+//! Configures a bridge port through rtnetlink(7): its VLANs, isolation, alias and operational state.
 
 use std::io;
 use std::num::NonZeroU16;
+use std::ops::RangeInclusive;
 
 use rustix::net::{
     AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, recv, send, socket_with,
@@ -24,19 +25,41 @@ const NLA_F_NESTED: u16 = 1 << 15;
 const IFLA_BRPORT_ISOLATED: u16 = 33;
 const BRIDGE_VLAN_INFO_PVID: u16 = 1 << 1;
 const BRIDGE_VLAN_INFO_UNTAGGED: u16 = 1 << 2;
+const BRIDGE_VLAN_INFO_RANGE_BEGIN: u16 = 1 << 3;
+const BRIDGE_VLAN_INFO_RANGE_END: u16 = 1 << 4;
 /// The flags of an access port: untagged incoming frames are put into the VLAN, and the VLAN's frames leave the port
 /// untagged.
 const ACCESS_PORT: u16 = BRIDGE_VLAN_INFO_PVID | BRIDGE_VLAN_INFO_UNTAGGED;
 
 /// Adds a port to a VLAN, and removes it from its bridge's default VLAN.
 pub fn set_vlan(port: i32, vlan: NonZeroU16, bridge_default: Option<NonZeroU16>) -> io::Result<()> {
-    let info =
-        |flags, vlan: NonZeroU16| [12, IFLA_AF_SPEC, 8, IFLA_BRIDGE_VLAN_INFO, flags, vlan.get()];
-    ask(&message(RTM_SETLINK, port, info(ACCESS_PORT, vlan)))?;
+    ask(&vlan_message(RTM_SETLINK, port, &[(ACCESS_PORT, vlan.get())]))?;
     match bridge_default {
-        Some(default) if default != vlan => ask(&message(RTM_DELLINK, port, info(0, default))),
+        Some(default) if default != vlan => {
+            ask(&vlan_message(RTM_DELLINK, port, &[(0, default.get())]))
+        }
         _ => Ok(()),
     }
+}
+
+/// Makes a port carry the tagged frames of these VLANs. One of them that was untagged no longer is.
+pub fn add_tagged(port: i32, vlans: &RangeInclusive<u16>) -> io::Result<()> {
+    let (first, last) = (*vlans.start(), *vlans.end());
+    // The kernel refuses a range of one VLAN.
+    if first == last {
+        return ask(&vlan_message(RTM_SETLINK, port, &[(0, first)]));
+    }
+    let ends = [(BRIDGE_VLAN_INFO_RANGE_BEGIN, first), (BRIDGE_VLAN_INFO_RANGE_END, last)];
+    ask(&vlan_message(RTM_SETLINK, port, &ends))
+}
+
+/// A message with one `bridge_vlan_info` for each pair of flags and VLAN ID.
+fn vlan_message(kind: u16, port: i32, infos: &[(u16, u16)]) -> Vec<u8> {
+    let mut attribute = vec![4 + 8 * infos.len() as u16, IFLA_AF_SPEC];
+    for (flags, vlan) in infos {
+        attribute.extend([8, IFLA_BRIDGE_VLAN_INFO, *flags, *vlan]);
+    }
+    message(kind, port, &attribute)
 }
 
 /// Blocks the traffic between this port and other isolated ports.
@@ -46,7 +69,7 @@ pub fn isolate(port: i32) -> io::Result<()> {
     ask(&message(
         RTM_SETLINK,
         port,
-        [12, IFLA_PROTINFO | NLA_F_NESTED, 5, IFLA_BRPORT_ISOLATED, is_isolated, 0],
+        &[12, IFLA_PROTINFO | NLA_F_NESTED, 5, IFLA_BRPORT_ISOLATED, is_isolated, 0],
     ))
 }
 
@@ -72,8 +95,9 @@ fn set_link_attribute(port: i32, kind: u16, value: &[u8]) -> io::Result<()> {
 }
 
 /// An `AF_BRIDGE` message with one nested attribute.
-fn message(kind: u16, port: i32, attribute: [u16; 6]) -> Vec<u8> {
-    link_message(kind, libc::AF_BRIDGE, port, attribute.map(u16::to_ne_bytes).as_flattened())
+fn message(kind: u16, port: i32, attribute: &[u16]) -> Vec<u8> {
+    let bytes = Vec::from_iter(attribute.iter().flat_map(|word| word.to_ne_bytes()));
+    link_message(kind, libc::AF_BRIDGE, port, &bytes)
 }
 
 /// Builds a netlink request: the netlink header, an `ifinfomsg` and one attribute.

@@ -63,7 +63,7 @@ pub fn mtu(nic: &NicSpec) -> io::Result<u16> {
 }
 
 fn mtu_here(nic: &NicGrant) -> io::Result<u16> {
-    crate::interface::mtu(if nic.tap.is_empty() { &nic.bridge } else { &nic.tap })
+    crate::interface::mtu(if nic.bridge.is_empty() { &nic.tap } else { &nic.bridge })
 }
 
 /// Creates the taps of granted NICs. It keeps no descriptor, so a tap disappears with its VMM.
@@ -125,6 +125,7 @@ mod tests {
                 NicGrant { bridge: "lo".into(), ..granted.clone() },
                 NicGrant { mac: None, ..granted.clone() },
                 NicGrant { vlan: 7, ..granted.clone() },
+                NicGrant::of(&nic.clone().with_trunk("7").unwrap()),
                 NicGrant { isolated: true, ..granted.clone() },
             ] {
                 assert_eq!(open(other).unwrap_err().kind(), io::ErrorKind::PermissionDenied);

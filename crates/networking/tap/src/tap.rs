@@ -55,8 +55,8 @@ impl Tap {
 
     /// Like [`Self::of`], but never through the jailer. Also returns whether the bridge runs STP.
     pub(crate) fn open_here(nic: &NicSpec, ends: usize) -> Result<(Vec<Self>, bool), TapError> {
-        let NicOptions { tap, vlan, isolated, .. } = &nic.options;
-        if !tap.is_empty() {
+        let NicOptions { vlan, isolated, .. } = &nic.options;
+        if let Some(tap) = nic.existing_tap() {
             let tap = Self::take(tap)?;
             if *isolated {
                 isolate(&tap.name)?;
@@ -64,10 +64,11 @@ impl Tap {
             return Ok((vec![tap], false));
         }
         let vlan = NonZeroU16::new(*vlan);
-        let attachment = Attachment { bridge: &nic.bridge, vlan, isolated: *isolated };
+        let attachment =
+            Attachment { bridge: &nic.bridge, vlan, trunk: nic.trunk(), isolated: *isolated };
         let flags = if ends > 1 { libc::IFF_MULTI_QUEUE } else { 0 };
         // Only the first queue starts enabled. The others receive no packets until `set_in_use` enables them.
-        let mut taps = vec![Self::plug_as(attachment, nic.mac, flags)?];
+        let mut taps = vec![Self::plug_as(&attachment, nic.mac, flags)?];
         while taps.len() < ends {
             let next = Self::open(taps[0].name(), flags).map_err(TapError::Make)?;
             next.set_in_use(false)?;
@@ -78,11 +79,11 @@ impl Tap {
 
     /// Creates a tap and attaches it to `bridge`, in `vlan` if one is given. The tap stays down.
     pub fn plug(bridge: &str, vlan: Option<NonZeroU16>) -> Result<Self, TapError> {
-        Self::plug_as(Attachment { bridge, vlan, isolated: false }, None, 0)
+        Self::plug_as(&Attachment { bridge, vlan, trunk: None, isolated: false }, None, 0)
     }
 
     fn plug_as(
-        attachment: Attachment<'_>,
+        attachment: &Attachment<'_>,
         mac: Option<Mac>,
         flags: c_int,
     ) -> Result<Self, TapError> {

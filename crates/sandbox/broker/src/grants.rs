@@ -78,7 +78,7 @@ pub struct DiskGrant {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NicGrant {
     pub bridge: String,
-    /// An existing tap, in place of a bridge.
+    /// An existing tap in place of a bridge, or else the trunk, as in the NIC's options.
     pub tap: String,
     /// The NIC's MAC address. The new tap's name is derived from it, and the firewall's rules match on that name.
     pub mac: Option<Mac>,

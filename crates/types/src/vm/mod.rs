@@ -13,6 +13,7 @@ pub(crate) mod nic;
 mod os;
 pub mod settings;
 pub(crate) mod spec;
+mod trunk;
 
 pub use disk::{DiskOptions, DiskSpec};
 pub use extensions::{CLOCK_OFFSET_MINUTES_MAX, LARGE_SECTOR_BYTES, SECOND_CD_SERIAL};
@@ -23,3 +24,4 @@ pub use monitor::check_monitor_limits;
 pub use nic::{NicOptions, NicSpec};
 pub use os::Os;
 pub use spec::{VmOptions, VmSpec};
+pub use trunk::{TRUNK_RANGES_MAX, Trunk};

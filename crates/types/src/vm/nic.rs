@@ -76,7 +76,8 @@ fn parse_octets(text: &str) -> Option<[u8; 6]> {
 /// The optional settings of a NIC.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct NicOptions {
-    /// An existing tap device to use instead of a bridge; empty for none.
+    /// An existing tap device to use instead of a bridge; empty for none. A NIC on a bridge keeps its trunk here, so
+    /// read this through [`NicSpec::existing_tap`] and [`NicSpec::trunk`].
     pub tap: String,
     /// The VLAN ID of the NIC's bridge port; 0 for none.
     pub vlan: u16,
@@ -258,7 +259,7 @@ impl From<NicRecord> for NicSpec {
 }
 
 const FORM: &str = "write bridge=br0 or tap=tap7, and optionally mac=02:00:5e:10:00:01, vlan=N, \
-    bandwidth=100Mbit, spoofing=allow, isolated=yes, link=down, slot=N, model=e1000";
+    trunk=10+20-29, bandwidth=100Mbit, spoofing=allow, isolated=yes, link=down, slot=N, model=e1000";
 
 impl FromStr for NicSpec {
     type Err = String;
@@ -267,6 +268,7 @@ impl FromStr for NicSpec {
     fn from_str(text: &str) -> Result<Self, String> {
         let mut nic = Self::on("");
         let mut seen = BTreeSet::new();
+        let mut trunk = "";
         for part in text.split(',') {
             let bad = || {
                 format!(
@@ -284,6 +286,7 @@ impl FromStr for NicSpec {
                     nic.mac = Some(value.parse().map_err(|error: MacError| error.to_string())?)
                 }
                 "vlan" => options.vlan = value.parse().ok().filter(is_vlan).ok_or_else(bad)?,
+                "trunk" => trunk = value,
                 "bandwidth" if !seen.contains("mbit-s") => options.mbit_s = mbit_per_s(value)?,
                 // The name that earlier releases use for `bandwidth`. Its value is a plain number, without a unit.
                 "mbit-s" if !seen.contains("bandwidth") => {
@@ -298,6 +301,7 @@ impl FromStr for NicSpec {
                 _ => return Err(bad()),
             }
         }
+        let nic = nic.with_trunk(trunk)?;
         nic.check().map_err(|what| format!("{what}; {FORM}"))?;
         Ok(nic)
     }
@@ -306,8 +310,8 @@ impl FromStr for NicSpec {
 impl NicSpec {
     /// Checks the NIC's own settings, without regard to the VM or a host.
     pub fn check(&self) -> Result<(), String> {
-        let NicOptions { tap, vlan, isolated, .. } = &self.options;
-        let (kind, name) = match (self.bridge.as_str(), tap.as_str()) {
+        let NicOptions { vlan, isolated, .. } = &self.options;
+        let (kind, name) = match (self.bridge.as_str(), self.existing_tap().unwrap_or_default()) {
             ("", "") => return Err("a NIC needs a bridge or a tap device".into()),
             (bridge, "") => ("bridge", bridge),
             ("", tap) => ("tap", tap),
@@ -325,7 +329,7 @@ impl NicSpec {
         if *isolated && kind == "tap" {
             return Err("isolated cannot be used with a tap device: isolate it on the host".into());
         }
-        Ok(())
+        self.check_trunk()
     }
 }
 

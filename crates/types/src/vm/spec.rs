@@ -269,6 +269,16 @@ impl VmSpec {
         }
     }
 
+    /// Whether a NIC has a trunk.
+    pub fn has_trunk(&self) -> bool {
+        self.nics.iter().any(NicSpec::has_trunk)
+    }
+
+    /// Whether a NIC uses an existing tap device.
+    pub fn has_existing_tap(&self) -> bool {
+        self.nics.iter().any(|nic| nic.existing_tap().is_some())
+    }
+
     /// Whether a node is among the possible owners.
     pub fn may_run_on(&self, node: NodeId) -> bool {
         self.possible_owners.is_empty() || self.possible_owners.contains(&node)
@@ -302,9 +312,10 @@ impl VmSpec {
         let (mut seen, mut taps) = (BTreeSet::new(), BTreeSet::new());
         for nic in &self.nics {
             nic.check().map_err(|what| SpecError::Nic { name: name(), what })?;
-            let tap = &nic.options.tap;
-            if !tap.is_empty() && !taps.insert(tap) {
-                return Err(SpecError::TapTwice { name: name(), tap: tap.clone() });
+            if let Some(tap) = nic.existing_tap()
+                && !taps.insert(tap)
+            {
+                return Err(SpecError::TapTwice { name: name(), tap: tap.to_owned() });
             }
             if let Some(mac) = nic.mac.filter(|mac| !seen.insert(*mac)) {
                 return Err(SpecError::MacTwice { name: name(), mac });

@@ -19,6 +19,7 @@ import {
   openDialog,
   SelectField,
   Table,
+  TextField,
   useForm,
 } from '../../ui';
 import { Disks, useManagedDisks } from './disks';
@@ -156,6 +157,7 @@ export function Nics({ seen }: { seen: Seen }) {
           { title: 'Model', cell: (nic) => nic.model || 'virtio' },
           { title: 'Address', cell: (nic) => named(nic)?.address },
           { title: 'VLAN', cell: (nic) => nic.vlan > 0 && nic.vlan },
+          nicsOf(vm).some((nic) => nic.trunk) && { title: 'Trunk', cell: (nic) => nic.trunk },
           {
             title: 'Link',
             cell: (nic) => (nic.link === 'down' ? <Badge tone="warn">Down</Badge> : <Badge tone="ok">Up</Badge>),
@@ -197,11 +199,13 @@ function NicMenu({ seen, nic: { mac, link } }: { seen: Seen; nic: Schema<'Nic'> 
 
 function AddNic({ seen }: { seen: Seen }) {
   const query = useResources();
-  const { values, bind } = useForm({ network: '' });
+  const { values, bind } = useForm({ network: '', trunk: '' });
   const networks = query.data ? within(query.data, seen.vm.pool).networks : [];
   const names = networks.map((it) => it.name);
   const network = pick(values.network, names);
-  const add = () => changeHardware(seen, { add_nics: nicOn(networks, network) });
+  const takesTrunk = can('host.paths') && networks.some((it) => it.name === network && it.kind === 'bridge');
+  const trunk = takesTrunk ? values.trunk.trim() : '';
+  const add = () => changeHardware(seen, { add_nics: nicOn(networks, network).map((nic) => ({ ...nic, trunk })) });
   return (
     <FormDialog title={`Add a NIC to ${nameOf(seen.vm)}`} action="Add" disabled={!network} onSubmit={add}>
       <Loaded query={query}>
@@ -215,6 +219,14 @@ function AddNic({ seen }: { seen: Seen }) {
           />
         )}
       </Loaded>
+      {takesTrunk && (
+        <TextField
+          label="Trunk"
+          hint="The VLANs whose tagged frames the NIC carries, such as 10,20-29, or all."
+          placeholder="None"
+          {...bind('trunk')}
+        />
+      )}
     </FormDialog>
   );
 }

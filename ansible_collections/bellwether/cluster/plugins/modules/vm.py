@@ -215,6 +215,9 @@ options:
       mbit_s:
         description: The limit of Mbit per second; 0 for none.
         type: int
+      trunk:
+        description: The VLANs whose tagged frames it carries, such as C(10,20-29) or C(all); empty for none.
+        type: str
       isolated:
         description: Whether traffic to other isolated NICs on the same node is blocked.
         type: bool
@@ -382,6 +385,7 @@ ARGUMENTS = {
             "mac": {"type": "str"},
             "model": {"type": "str", "choices": ["virtio", "e1000"]},
             "mbit_s": {"type": "int"},
+            "trunk": {"type": "str"},
             "isolated": {"type": "bool"},
             "spoofing": {"type": "str", "choices": ["deny", "allow"]},
             "slot": {"type": "int"},

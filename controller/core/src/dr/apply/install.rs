@@ -189,7 +189,7 @@ impl State {
             return Err(Rejection::new(RejectionKind::AlreadyExists, text));
         }
         self.check_disks_free(&vm.spec)?;
-        self.check_addresses(vm)?;
+        self.check_networks(vm)?;
         // Do not check start dependencies on VMs that do not exist here. They may be members of the consistency group
         // that have not been created yet.
         let mut rules = vm.rules.clone();

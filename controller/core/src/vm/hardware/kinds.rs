@@ -58,6 +58,11 @@ impl HardwareChange {
         }
     }
 
+    /// Whether the change adds or modifies a NIC that has a trunk.
+    pub(crate) fn has_trunk(&self) -> bool {
+        matches!(self, Self::AddNic(nic) | Self::SetNic(nic) if nic.has_trunk())
+    }
+
     /// Whether the change applies at once, even to a running VM.
     pub(crate) fn is_immediate(&self) -> bool {
         self.setting().is_some_and(|setting| setting.effect == Effect::Live)

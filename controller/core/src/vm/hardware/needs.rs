@@ -4,7 +4,8 @@ use std::fmt;
 
 use bellwether_types::capability::{
     DISK_KEYS, HYPERV, LUKS, MACHINE_PC_1, MACHINE_REVISION_2, MACHINE_REVISION_3, NETWORK_BOOT,
-    PC_HARDWARE, REVISED_HARDWARE, REVISED_HARDWARE_3, SECURE_BOOT, TPM, UEFI, VGA_BIOS,
+    PC_HARDWARE, REVISED_HARDWARE, REVISED_HARDWARE_3, SECURE_BOOT, TPM, TRUNK, TRUNK_NICS, UEFI,
+    VGA_BIOS,
 };
 use bellwether_types::encryption::is_encrypted;
 use bellwether_types::vm::settings::Setting;
@@ -33,12 +34,13 @@ pub enum Need {
     Uefi,
     VgaBios,
     NetworkBoot,
+    Trunk,
     /// A named setting. An agent or a VMM of release 0.3 would drop it.
     Setting(&'static Setting),
 }
 
 impl Need {
-    fn is_met_by(self, node: &Node) -> bool {
+    pub(crate) fn is_met_by(self, node: &Node) -> bool {
         let has = |name: &str| node.capabilities.contains(name);
         match self {
             Self::Pc => has(MACHINE_PC_1) && has(PC_HARDWARE),
@@ -51,6 +53,7 @@ impl Need {
             Self::Uefi => has(UEFI),
             Self::VgaBios => has(VGA_BIOS),
             Self::NetworkBoot => has(NETWORK_BOOT),
+            Self::Trunk => has(TRUNK) && has(TRUNK_NICS),
             Self::Setting(it) => has(&it.vmm_capability()) && has(&it.agent_capability()),
         }
     }
@@ -74,6 +77,7 @@ impl fmt::Display for Need {
             Self::Uefi => "has no UEFI firmware; install the package ovmf there",
             Self::VgaBios => "has no VGA BIOS; install the package seabios there",
             Self::NetworkBoot => "has no network boot ROMs; install the package ipxe-qemu there",
+            Self::Trunk => "has no trunk NICs; upgrade it",
             Self::Setting(it) => return write!(f, "cannot set the {}; upgrade it", it.label),
         })
     }
@@ -93,6 +97,7 @@ pub fn needs(spec: &Spec, boots: bool) -> impl Iterator<Item = Need> + use<> {
         (Need::Revision, spec.is_revised()),
         (Need::ThirdRevision, spec.ext.revision >= Revision::Third),
         (Need::Encryption, spec.disks.iter().any(|disk| is_encrypted(&disk.path))),
+        (Need::Trunk, spec.has_trunk()),
         (Need::Tpm, hardware.tpm),
         (Need::Hyperv, hardware.hyperv),
         (Need::Uefi, takes_ovmf && !spec.ext.secure_boot),
@@ -177,6 +182,7 @@ impl State {
             it.options.hardware.is_pc()
                 || it.ext.revision > newest
                 || !it.ext.settings.is_empty()
+                || it.has_trunk()
                 || it.disks.iter().any(|disk| is_encrypted(&disk.path))
         };
         let mut found = std::collections::BTreeMap::new();

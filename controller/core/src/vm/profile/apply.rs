@@ -345,9 +345,7 @@ impl State {
 impl Vm {
     /// Refuses a specification with a NIC that would escape the VM's quarantine.
     pub(crate) fn check_stays_quarantined(&self, spec: &Spec) -> Result<(), Rejection> {
-        if self.profile.quarantine.is_some()
-            && spec.nics.iter().any(|nic| !nic.options.tap.is_empty())
-        {
+        if self.profile.quarantine.is_some() && spec.has_existing_tap() {
             Err(Rejection::conflict(format!(
                 "VM {} is quarantined, and cannot get a NIC on an existing tap device; release it first",
                 spec.name
@@ -457,7 +455,7 @@ fn set_firewall(
         return Err(mac.map_or_else(none, |mac| no_such_nic(name, mac)));
     }
     for (mac, nic) in nics {
-        if !rules.is_empty() && !nic.options.tap.is_empty() {
+        if !rules.is_empty() && nic.existing_tap().is_some() {
             return Err(own_tap(name, mac));
         }
         profile.firewalls.retain(|(known, _)| *known != mac);
@@ -471,7 +469,7 @@ fn set_firewall(
 
 fn check_quarantine(vm: &Vm, allowed: usize) -> Result<(), Rejection> {
     check_rule_count(allowed)?;
-    let unfiltered = all_nics(vm).into_iter().find(|(_, nic)| !nic.options.tap.is_empty());
+    let unfiltered = all_nics(vm).into_iter().find(|(_, nic)| nic.existing_tap().is_some());
     match unfiltered {
         Some((mac, _)) => Err(own_tap(&vm.spec.name, mac)),
         None => Ok(()),

@@ -73,7 +73,10 @@ async fn set_and_keep(soak: &mut Soak) -> Result<()> {
     let (vm, index) = nic(soak, Vm::is_stopped)?;
     let command = format!("vm nic set {} --keep mac={}", vm.name, vm.nics[index].mac());
     if soak.rng.one_in(2) {
-        return soak.step(vm.site, format!("{command},network=lan")).changes_nothing().await;
+        return soak
+            .step(vm.site, format!("{command},network=lan,trunk=none"))
+            .changes_nothing()
+            .await;
     }
     let mbit_s = soak.rng.one_of([300, 400])?;
     let line = format!("{command},bandwidth={mbit_s}Mbit");
