@@ -204,6 +204,7 @@ fn own_capabilities(config: &AgentConfig) -> Vec<String> {
         capability::BACKUP_RECOVERY,
         capability::REPLICATION,
         capability::IMPORTS,
+        capability::SOURCE_VMS,
         capability::DISK_KEYS,
         capability::THIN_FILES,
         capability::IDENTITY,

@@ -8,6 +8,7 @@ mod relay;
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use bellwether_proto::v1::host_backups_server::HostBackups;
@@ -128,6 +129,7 @@ impl BackupsService {
                 let paths = disks.iter().filter_map(|it| path(&it.file)).collect();
                 check_sources(own, paths, storage).await?;
             }
+            Some(Kind::SourceVm(job)) => self.skip_own_directories(job).await?,
             Some(Kind::Receive(job)) => {
                 job.listen = job.listen.take().and(self.replication_ports).map(|[first, last]| {
                     v1::ListenPorts {
@@ -171,6 +173,22 @@ impl BackupsService {
         Ok(job)
     }
 
+    /// Takes the directories out of a job through which a description could name the cluster's own files.
+    async fn skip_own_directories(&self, job: &mut v1::SourceVmJob) -> Result<(), Status> {
+        let Some(source) = &mut job.source else { return Ok(()) };
+        for directory in std::mem::take(&mut source.directories) {
+            let (own, storage) = (self.node.own_files.clone(), PathBuf::from(&job.storage));
+            let path = PathBuf::from(&directory);
+            let check = self.files.check(path.clone(), move |_| Ok(own.overlaps(&path, &storage)));
+            if check.await? {
+                job.skipped_directories.push(directory);
+            } else {
+                source.directories.push(directory);
+            }
+        }
+        Ok(())
+    }
+
     async fn vmm_socket(&self, runner: &v1::RunnerRef) -> Result<String, Status> {
         let (runtime, vm) = (Arc::clone(&self.node.runtime), wire::vm_id(&runner.vm_id)?);
         let found =
@@ -186,7 +204,9 @@ impl BackupsService {
         let node = self.node.name.clone();
         let limit = match &job.kind {
             Some(Kind::Feed(_)) => &self.feeders,
-            Some(Kind::Fetch(_) | Kind::Import(_) | Kind::Export(_)) => &self.movers,
+            Some(Kind::Fetch(_) | Kind::Import(_) | Kind::Export(_) | Kind::SourceVm(_)) => {
+                &self.movers
+            }
             _ if job.location.is_none() => &self.replicators,
             _ => &self.movers,
         };
@@ -248,6 +268,9 @@ fn storages(job: &v1::MoverJob) -> Vec<v1::StorageRef> {
             .filter_map(|disk| of(&disk.file))
             .chain(of(&export.target))
             .collect(),
+        Some(Kind::SourceVm(job)) => {
+            job.targets.values().filter_map(|file| file.storage.clone()).collect()
+        }
         Some(Kind::CopyPoint(copy)) => {
             let targets = copy.targets.values().filter_map(|file| file.storage.clone());
             targets.chain(of_replica(&copy.replica)).collect()

@@ -307,6 +307,25 @@ impl HostFiles for FilesService {
         self.on_file_briefly(to, move |to, _| volume::replace(&from, to.path())).await.map(done)
     }
 
+    async fn adopt_file(
+        &self,
+        request: Request<v1::AdoptFileRequest>,
+    ) -> Answered<v1::AdoptFileReply> {
+        use v1::adopt_file_request::Step;
+        let v1::AdoptFileRequest { step, file, source, may_link } = request.into_inner();
+        let step = Step::try_from(step)
+            .map_err(|_| Status::unimplemented("this agent does not know the step"))?;
+        let (file, source) = (FileRef::parse(file)?, parse_path(&source)?);
+        let checked = Some(source.clone());
+        let adopt = move |target: &Target, _: Report| match step {
+            Step::Check => volume::adopt::check(target, &source),
+            Step::Take => volume::adopt::take(target, &source, may_link).map(|()| false),
+            Step::Release => volume::adopt::release(target, &source).map(|()| false),
+        };
+        let has_reflinks = self.on_file_from(file, checked, adopt).await?;
+        Ok(Response::new(v1::AdoptFileReply { has_reflinks }))
+    }
+
     async fn create_seed(
         &self,
         request: Request<v1::CreateSeedRequest>,

@@ -93,6 +93,22 @@ impl OwnFiles {
         if is_checkpoint_disk(path, storage) { Ok(()) } else { self.check("file", path, storage) }
     }
 
+    /// Whether a directory holds any of the cluster's own files, at any depth. This may block on the storage.
+    pub fn overlaps(&self, directory: &Path, storage: &Path) -> bool {
+        let Ok(found) = fs::metadata(directory) else { return false };
+        let places = self.places(storage).into_iter().map(|(place, _)| place);
+        for place in places.chain(self.neighbours()) {
+            // A place that does not exist yet is judged by its directory.
+            let Some(real) = place.ancestors().find_map(|it| fs::canonicalize(it).ok()) else {
+                continue;
+            };
+            if real.ancestors().flat_map(fs::metadata).any(|it| is_same(&it, &found)) {
+                return true;
+            }
+        }
+        self.find(directory, storage).is_some()
+    }
+
     fn find(&self, path: &Path, storage: &Path) -> Option<Place> {
         let places = self.places(storage);
         // A file that does not exist yet is judged by its directory.

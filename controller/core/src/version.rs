@@ -135,6 +135,8 @@ pub const COPY_NAMES: u32 = 4;
 pub const INCIDENTS: u32 = 4;
 /// From this version on, a NIC can have a trunk.
 pub const TRUNKS: u32 = 4;
+/// From this version on, VMs of other products can be imported. An older leader could not resume such a task.
+pub const SOURCE_VMS: u32 = 4;
 /// The highest version that this program supports.
 pub const LATEST: u32 = bellwether_types::capability::CLUSTER_VERSION;
 

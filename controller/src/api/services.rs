@@ -152,11 +152,14 @@ serve_scoped! {
 serve_scoped! {
     service Transfers {
         type ImportUrlStream = Work;
+        type ImportVmStream = Work;
         type ExportVmStream = Work;
         type DownloadExportStream = Replies<v1::DataFrame>;
 
         fn import_url(v1::ImportRequest) -> Work = transfer::import::import_url;
         fn plan_import(v1::PlanImportRequest) -> v1::ImportPlan = transfer::appliance::plan_import;
+        fn import_vm(v1::VmImportRequest) -> Work = transfer::source_vm::import_vm;
+        fn plan_vm_import(v1::VmImportRequest) -> v1::VmImportPlan = transfer::source_vm::plan_vm_import;
         fn export_vm(v1::ExportRequest) -> Work = transfer::export::export_vm;
         fn download_export(v1::DownloadExportRequest) -> Replies<v1::DataFrame>
             = transfer::download::download_export;

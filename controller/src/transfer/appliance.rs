@@ -286,12 +286,12 @@ fn free_cd_name(state: &State, vm: &str) -> String {
 }
 
 /// Makes a valid name of any text, such as `Ubuntu 24.04 (x64)`.
-fn vm_name(text: &str) -> String {
+pub(super) fn vm_name(text: &str) -> String {
     let words = text.split(|it: char| !it.is_ascii_alphanumeric()).filter(|it| !it.is_empty());
     words.collect::<Vec<_>>().join("-").chars().take(NAME_LEN_MAX).collect()
 }
 
-fn choose(
+pub(super) fn choose(
     state: &State,
     suggested: &Devices,
     options: &v1::ApplianceOptions,

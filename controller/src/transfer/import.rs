@@ -13,6 +13,7 @@ use bellwether_types::text::{excerpt, shorten};
 use prost::Message;
 
 use super::movers::{self, stored_bytes};
+use super::source_vm;
 use crate::backup::mover;
 use crate::base::commit::refusal;
 use crate::base::controller::Controller;
@@ -70,6 +71,10 @@ pub async fn import_url(
     requester: &Requester,
     request: v1::ImportRequest,
 ) -> Result<BoxStream<v1::WorkProgress>, Error> {
+    if request.source_vm.is_some() {
+        let text = "`source_vm` does not apply to a URL; use `ImportVm`";
+        return Err(Error::invalid(text).with_field("source_vm"));
+    }
     run_task(controller, requester, &IMPORT, &request).await
 }
 
@@ -79,6 +84,9 @@ async fn import_from_url(
     request: v1::ImportRequest,
     task: &Arc<Task>,
 ) -> Result<v1::WorkProgress, Error> {
+    if request.source_vm.is_some() {
+        return source_vm::import(controller, requester, task, request, None).await;
+    }
     requester.scope.require(Permission::VolumeManage, "", "an import")?;
     let url = Location::parse(request.url.as_str().into()).ok();
     let url = url.filter(|it| matches!(it, Location::Url(_)) && request.url.len() <= URL_BYTES_MAX);

@@ -4,6 +4,7 @@
 //!   client --> upload --+--> raw ------------------------------------> disk or image
 //!                       \--> volume `upload` --> ImportJob --+------> disk or image
 //!   server --> FetchJob ---------^                           \------> disks, ISO and VM
+//!   another product's description and disks --> SourceVmJob ---------> disks and VM
 //!
 //!   stopped VM --> ExportJob --> volume `export` --> download --> client
 //! ```
@@ -13,4 +14,5 @@ pub mod download;
 pub mod export;
 pub mod import;
 mod movers;
+pub mod source_vm;
 pub mod upload;

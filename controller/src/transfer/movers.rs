@@ -47,18 +47,23 @@ pub async fn run(
         |node: &Node| can_import(node) && vm.is_none_or(|spec| spec.may_run_on(node.id));
     let work = async {
         let node = mover::node_seeing(&task.controller, storages, is_suitable).await?;
-        let job = v1::MoverJob { kind: Some(job), ..Default::default() };
-        let mut mover = Mover::start(&task.controller, &node, job).await?;
-        let mut described = None;
-        let each = |output| match output {
-            Output::Progress(it) => task.progress.report(it.step, it.bytes, it.total_bytes),
-            Output::Appliance(appliance) => described = Some(appliance),
-            _ => {}
-        };
-        mover.drain(each).await?;
-        Ok(described)
+        run_on(task, &node, job).await
     };
     task.unless_cancelled(work).await
+}
+
+/// Like [`run`], on this node. It does not watch for a cancellation.
+pub async fn run_on(task: &Task, node: &Node, job: Job) -> Result<Option<v1::Appliance>, Error> {
+    let job = v1::MoverJob { kind: Some(job), ..Default::default() };
+    let mut mover = Mover::start(&task.controller, node, job).await?;
+    let mut described = None;
+    let each = |output| match output {
+        Output::Progress(it) => task.progress.report(it.step, it.bytes, it.total_bytes),
+        Output::Appliance(appliance) => described = Some(appliance),
+        _ => {}
+    };
+    mover.drain(each).await?;
+    Ok(described)
 }
 
 /// Asks the agent how many bytes of a file are already stored. For a file that a data mover writes, any nonzero value

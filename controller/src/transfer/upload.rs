@@ -120,7 +120,7 @@ fn task_for(
             if !resume_key.is_empty()
                 // If the upload creates a VM, only the user who began the task may continue it, because the VM is
                 // created with that user's rights.
-                && (first.vm.is_none() || task.by == requester.by)
+                && (first.kind != "vm" || task.by == requester.by)
                 && (&first.resume_key, first.bytes) == (resume_key, header.bytes) =>
         {
             Ok(task)
@@ -202,10 +202,23 @@ async fn receive(
 ) -> Result<v1::WorkProgress, Error> {
     let is_raw = matches!(header.format.as_str(), "" | "raw") && header.checksum.is_empty();
     let (Product::Volume(kind), true) = (Product::of(&header.kind)?, is_raw) else {
-        let v1::UploadHeader { kind, name, storage, format, checksum, vm, .. } = header.clone();
+        let v1::UploadHeader { kind, name, storage, format, checksum, vm, source_vm, .. } =
+            header.clone();
         let format = if format.is_empty() { "raw".into() } else { format };
-        let request =
-            v1::ImportRequest { kind, name, storage, format, checksum, vm, ..Default::default() };
+        let request = v1::ImportRequest {
+            kind,
+            name,
+            storage,
+            format,
+            checksum,
+            vm,
+            source_vm,
+            ..Default::default()
+        };
+        if request.source_vm.is_some() {
+            return super::source_vm::import(controller, requester, task, request, Some(&header))
+                .await;
+        }
         return import(controller, requester, task, request, &header.source, Some(&header)).await;
     };
     let source = shorten(&header.source, SOURCE_CHARS_MAX);
@@ -321,6 +334,14 @@ fn checked(header: Option<v1::UploadHeader>) -> Result<v1::UploadHeader, Error> 
         None => "the upload has no header, or is empty",
         Some(it) if it.bytes > VOLUME_BYTES_MAX => "an upload can have at most 64 TiB",
         Some(it) if it.name.is_empty() => "the upload has no name",
+        Some(it)
+            if it.source_vm.is_some()
+                && (it.kind != "vm"
+                    || !it.checksum.is_empty()
+                    || !matches!(it.format.as_str(), "" | "raw")) =>
+        {
+            "an upload with `source_vm` has the kind vm, the format raw, and no checksum"
+        }
         Some(it) if it.resume_key.len() > KEY_BYTES_MAX => {
             "a resume key can have at most 256 bytes"
         }

@@ -22,9 +22,9 @@ pub mod reboot;
 
 const CREATED: &str = "created";
 
-/// The step that creates a VM. It is the last one unless the VM is to be started.
-pub fn created(done: &v1::WorkProgress, start: bool) -> Step {
-    if start { Step::new(CREATED, done).cannot_be_undone() } else { Step::result(done.clone()) }
+/// The step that creates a VM. It is the last one unless the task `continues`, as it does to start the VM.
+pub fn created(done: &v1::WorkProgress, continues: bool) -> Step {
+    if continues { Step::new(CREATED, done).cannot_be_undone() } else { Step::result(done.clone()) }
 }
 
 /// Waits until a VM's task has ended. Meanwhile `work`, the enclosing task, reports `step` as its progress.
@@ -72,13 +72,28 @@ pub async fn create_and_start(
     start: bool,
     create: BoxFuture<'_, Result<v1::WorkProgress, Error>>,
 ) -> Result<v1::WorkProgress, Error> {
-    let mut done: v1::WorkProgress = match task.recall(CREATED) {
-        Some(done) => done,
-        None => create.await?,
-    };
-    if !start {
-        return Ok(done);
+    let done = create_once(task, create).await?;
+    if start { start_created(controller, scope, task, done).await } else { Ok(done) }
+}
+
+/// The first half of [`create_and_start`].
+pub async fn create_once(
+    task: &Task,
+    create: BoxFuture<'_, Result<v1::WorkProgress, Error>>,
+) -> Result<v1::WorkProgress, Error> {
+    match task.recall(CREATED) {
+        Some(done) => Ok(done),
+        None => create.await,
     }
+}
+
+/// The second half of [`create_and_start`].
+pub async fn start_created(
+    controller: &Controller,
+    scope: &Scope,
+    task: &Task,
+    mut done: v1::WorkProgress,
+) -> Result<v1::WorkProgress, Error> {
     let start_task = match begin_once(controller, scope, task, TaskKind::Start, &done.vm_id).await {
         Ok(start_task) => start_task,
         Err(error) => {

@@ -125,6 +125,8 @@ pub const BACKUP_RECOVERY: &str = "backup-recovery";
 pub const REPLICATION: &str = "replication";
 /// The data movers of the agent download, convert and export images and OVAs.
 pub const IMPORTS: &str = "imports";
+/// The data movers of the agent read the VMs of other products, and the agent adopts their files.
+pub const SOURCE_VMS: &str = "source-vms";
 /// The agent probes NFS storages for fencing by ownership, and shuts out failed runners.
 pub const OWNER_FENCING: &str = "owner-fencing";
 /// The agent takes new certificates and CAs while it runs: it serves `MemberIdentity`.

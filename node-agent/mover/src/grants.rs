@@ -86,6 +86,12 @@ pub fn of_job(job: &v1::MoverJob) -> Grants {
             let files = import.source.iter().chain(import.disks.values()).chain(&import.cd);
             files.for_each(|file| to.file(&file.path, Write));
         }
+        Kind::SourceVm(job) => {
+            for directory in job.source.iter().flat_map(|it| &it.directories) {
+                to.add(directory, Reach::Tree, Read);
+            }
+            job.targets.values().chain(&job.upload).for_each(|file| to.file(&file.path, Write));
+        }
         Kind::Export(export) => {
             export.disks.iter().for_each(|disk| to.file(path_of(disk.file.as_ref()), Read));
             to.file(path_of(export.target.as_ref()), Write);

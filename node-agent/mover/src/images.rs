@@ -129,9 +129,7 @@ fn import_disk(
             }
             return write(job, &raw, raw.bytes(), disk);
         }
-        disk.create_directories()?;
-        fs::rename(source.path(), disk.path()).context("rename", source.path())?;
-        return Ok(fs::sync_parent(disk.path()).context("flush", parent(disk.path()))?);
+        return rename_to(source, &disk);
     }
     let image = image.unpacked(job)?;
     let raw = if image.is_raw(job, format)? {
@@ -140,6 +138,12 @@ fn import_disk(
         image.to_raw(job, format, &Companions::default())?
     };
     write(job, &raw, raw.bytes(), disk)
+}
+
+pub fn rename_to(source: &Target, disk: &Target) -> Result<()> {
+    disk.create_directories()?;
+    fs::rename(source.path(), disk.path()).context("rename", source.path())?;
+    Ok(fs::sync_parent(disk.path()).context("flush", parent(disk.path()))?)
 }
 
 fn import_appliance(job: &Job, import: &v1::ImportJob, image: Image, link: &Link) -> Result<()> {
@@ -164,10 +168,21 @@ fn import_appliance(job: &Job, import: &v1::ImportJob, image: Image, link: &Link
 
 /// Creates the target file with the contents of `raw`, extended to at least `bytes`.
 fn write(job: &Job, raw: &Source, bytes: u64, target: Target) -> Result<()> {
+    write_extents(bytes, target, |visit| for_each_extent(job, "writing the disk", raw, visit))
+}
+
+type Visit<'a> = &'a mut dyn FnMut(u64, &[u8]) -> ControlFlow<()>;
+
+/// Creates the target file, of at least `bytes`, with the extents that `read` visits.
+pub fn write_extents(
+    bytes: u64,
+    target: Target,
+    read: impl FnOnce(Visit<'_>) -> std::result::Result<ControlFlow<()>, Error>,
+) -> Result<()> {
     pass("mover-importing")?;
     let file = Restored::create(target, bytes.next_multiple_of(SECTOR_BYTES))?;
     let mut written = Ok(());
-    let _stopped_by_an_error = for_each_extent(job, "writing the disk", raw, |offset, data| {
+    let _stopped_by_an_error = read(&mut |offset, data| {
         written = file.write(offset, data);
         if written.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     })?;
@@ -212,7 +227,7 @@ fn read_locked(job: &Job, path: &Path, name: String) -> Result<Image> {
 
 /// Runs `work`, which keeps its temporary files in the same directory as `file`. Aborts the work before the storage is
 /// full.
-fn beside(
+pub fn beside(
     file: &Target,
     link: &Link,
     work: impl FnOnce(&Job) -> Result<()>,
@@ -257,24 +272,31 @@ fn parse_unless<T: std::str::FromStr<Err: ToString>>(text: &str, none: &str) -> 
 /// Every error except a full storage becomes INVALID_ARGUMENT, which the leader does not retry.
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
-        let remedy = match &error {
-            Error::Cancelled => return cancelled(),
+        match &error {
+            Error::Cancelled => cancelled(),
             Error::Io { source, .. } | Error::Scratch { source, .. }
                 if source.kind() == ErrorKind::StorageFull =>
             {
-                return full();
+                full()
             }
-            Error::Scratch { .. } => Some("check the storage's mount on this node".into()),
-            Error::Download { .. } => {
-                Some("check the URL, and `[proxy]` in this node's agent.toml".into())
-            }
-            Error::NoQemuImg => Some("install the package qemu-utils on the nodes".into()),
-            Error::Unlisted { .. } => {
-                Some("import it with `bell image import FILE --with FILE`".into())
-            }
-            _ => error.remedy(),
-        };
-        let remedy = remedy.map(|it| format!("; {it}")).unwrap_or_default();
-        Self(Status::invalid_argument(format!("{error}{remedy}")))
+            _ => Self(Status::invalid_argument(with_remedy(&error))),
+        }
     }
+}
+
+/// An error's message, with the remedy that applies on a node.
+pub fn with_remedy(error: &Error) -> String {
+    let remedy = match error {
+        Error::Scratch { .. } => Some("check the storage's mount on this node".into()),
+        Error::Download { .. } => {
+            Some("check the URL, and `[proxy]` in this node's agent.toml".into())
+        }
+        Error::NoQemuImg => Some("install the package qemu-utils on the nodes".into()),
+        Error::Unlisted { .. } => {
+            Some("import it with `bell image import FILE --with FILE`".into())
+        }
+        _ => error.remedy(),
+    };
+    let remedy = remedy.map(|it| format!("; {it}")).unwrap_or_default();
+    format!("{error}{remedy}")
 }

@@ -28,6 +28,7 @@ mod replica;
 mod restore;
 mod send;
 mod settings;
+mod source_vm;
 mod vmm;
 
 use std::sync::Arc;
@@ -109,6 +110,7 @@ fn carry_out(job: &v1::MoverJob, inputs: Inputs, link: &Link) -> Result<v1::Back
         | Kind::RemoveReplica(_) => replica::run(kind, inputs, link),
         Kind::Fetch(fetch) => images::fetch(fetch, settings::proxy_of(job), link),
         Kind::Import(import) => images::import(import, link),
+        Kind::SourceVm(job) => source_vm::run(job, link),
         Kind::Export(export) => images::export(export, link),
         Kind::Open(open) if open.probe => catalog::probe(job, &open.expected_backups, link),
         Kind::Open(v1::OpenJob { check_writes, .. }) => {

@@ -87,7 +87,8 @@ impl Settings {
         let (port, source_port) = (port_of(job), source.and_then(port_of));
         let has_two_ports = port.zip(source_port).is_some_and(|(a, b)| a != b);
         let downloads = has_two_ports || matches!(job.kind, Some(Kind::Fetch(_)));
-        let converts = matches!(job.kind, Some(Kind::Import(_) | Kind::Export(_)));
+        let converts =
+            matches!(job.kind, Some(Kind::Import(_) | Kind::Export(_) | Kind::SourceVm(_)));
         let is_upkeep = matches!(
             job.kind,
             Some(Kind::Backup(_) | Kind::Prune(_) | Kind::Verify(_) | Kind::Copy(_))

@@ -11,6 +11,7 @@
 //! and checks that the storage is mounted.
 #![forbid(unsafe_code)]
 
+pub mod adopt;
 mod copy;
 mod disk;
 mod error;

@@ -1,0 +1,161 @@
+//! Imports a VM of another product from its description (ADR 0069).
+//!
+//! ```text
+//!   description --> examine --> plan --+-- copy:   a mover reads the disks in place --+--> create the VM
+//!                   (a mover)          +-- upload: the client sends them -------------+
+//!                                      \-- adopt:  reflink or hard link, examine again --> create --> release
+//! ```
+//!
+//! Until the VM exists, the source is only read, so a failure or a cancellation removes only the new volumes.
+
+mod adopt;
+mod examine;
+mod nics;
+mod plan;
+mod run;
+mod settings;
+
+use std::sync::Arc;
+
+use bellwether_core::access::auth::Permission;
+use bellwether_core::version;
+use bellwether_import::source_vm::DESCRIPTION_BYTES_MAX;
+use bellwether_proto::v1;
+use bellwether_types::DISKS_MAX;
+use bellwether_types::text::excerpt;
+
+pub(super) use self::run::import;
+use super::appliance::check_appliance_options;
+use super::import::IMPORT;
+use crate::base::commit::refusal;
+use crate::base::controller::Controller;
+use crate::base::error::Error;
+use crate::base::rpc::BoxStream;
+use crate::scope::{Requester, Scope};
+use crate::tasks::job::run_task;
+use crate::vms::provision::new_id;
+
+const DIRECTORIES_MAX: usize = 16;
+const PATH_BYTES_MAX: usize = 4096;
+const FILE_NAME_BYTES_MAX: usize = 255;
+const MAPPINGS_MAX: usize = 1024;
+const MAPPING_BYTES_MAX: usize = 512;
+
+/// A request whose form and options are valid.
+struct Request {
+    source: v1::ImportSource,
+    /// Empty for the source's name.
+    name: String,
+    storage: String,
+    /// Whether the caller has named the storage.
+    has_storage: bool,
+    /// With the pool filled in.
+    options: v1::ApplianceOptions,
+}
+
+pub async fn import_vm(
+    controller: &Arc<Controller>,
+    requester: &Requester,
+    request: v1::VmImportRequest,
+) -> Result<BoxStream<v1::WorkProgress>, Error> {
+    run_task(controller, requester, &IMPORT, &stored_form(request)).await
+}
+
+pub async fn plan_vm_import(
+    controller: &Controller,
+    requester: &Requester,
+    request: v1::VmImportRequest,
+) -> Result<v1::VmImportPlan, Error> {
+    let scope = &requester.scope;
+    let mut request = Request::check(controller, scope, stored_form(request))?;
+    if !scope.may_use_host_paths() {
+        request.source.directories.clear();
+    }
+    let findings = examine::examine(controller, &request).await?;
+    let mut plan = plan::plan(controller, scope, new_id(), &request, &findings);
+    plan.check_quota(controller);
+    adopt::check(controller, &findings, &mut plan).await;
+    if plan.reply.method == plan::UPLOAD && !scope.may_use_host_paths() {
+        plan.reply.why_upload =
+            "a node reads disks in place only for users with the permission host.paths".into();
+    }
+    Ok(plan.reply)
+}
+
+fn stored_form(request: v1::VmImportRequest) -> v1::ImportRequest {
+    let v1::VmImportRequest { source, name, storage, vm, keep_running, detach } = request;
+    v1::ImportRequest {
+        kind: "vm".into(),
+        source_vm: Some(source.unwrap_or_default()),
+        name,
+        storage,
+        vm,
+        keep_running,
+        detach,
+        ..Default::default()
+    }
+}
+
+impl Request {
+    fn check(
+        controller: &Controller,
+        scope: &Scope,
+        request: v1::ImportRequest,
+    ) -> Result<Self, Error> {
+        let support = controller.support(None);
+        version::require(&controller.state(), &support, version::SOURCE_VMS).map_err(refusal)?;
+        let v1::ImportRequest { source_vm, name, mut storage, vm, .. } = request;
+        let (source, mut options) = (source_vm.unwrap_or_default(), vm.unwrap_or_default());
+        check_limits(&source)?;
+        if !options.configuration.is_empty() {
+            let text = "only an OVA has configurations; leave that option out";
+            return Err(Error::invalid(text).with_field("configuration"));
+        }
+        scope.require(Permission::VolumeManage, "", "an import")?;
+        let has_storage = !storage.is_empty();
+        check_appliance_options(controller, scope, "", &mut storage, &mut options)?;
+        Ok(Self { source, name, storage, has_storage, options })
+    }
+}
+
+fn check_limits(source: &v1::ImportSource) -> Result<(), Error> {
+    let invalid = |field, text: String| Err(Error::invalid(text).with_field(field));
+    let name = &source.file_name;
+    if name.is_empty() || name.len() > FILE_NAME_BYTES_MAX || name.contains('/') {
+        let text =
+            "the description has no valid file name; give one without a directory, such as web.vmx";
+        return invalid("file_name", text.into());
+    }
+    if source.description.len() > DESCRIPTION_BYTES_MAX {
+        let text =
+            format!("`{}` exceeds 256 KiB; give the VM's description, not its disk", excerpt(name));
+        return invalid("description", text);
+    }
+    if source.directories.len() > DIRECTORIES_MAX {
+        let text = format!("there are too many directories; give at most {DIRECTORIES_MAX}");
+        return invalid("directories", text);
+    }
+    for directory in &source.directories {
+        if !directory.starts_with('/')
+            || directory.len() > PATH_BYTES_MAX
+            || directory.contains('\0')
+        {
+            let text = format!(
+                "`{}` is not an absolute path; give the directory as the nodes see it",
+                excerpt(directory)
+            );
+            return invalid("directories", text);
+        }
+    }
+    let is_long = |(from, to): (&String, &String)| from.len() + to.len() > MAPPING_BYTES_MAX;
+    if source.networks.len() > MAPPINGS_MAX || source.networks.iter().any(is_long) {
+        let text = format!(
+            "the network mappings are too large; give at most {MAPPINGS_MAX}, of {MAPPING_BYTES_MAX} bytes each"
+        );
+        return invalid("networks", text);
+    }
+    if source.uploaded_bytes.len() > DISKS_MAX {
+        return invalid("uploaded_bytes", format!("a VM has at most {DISKS_MAX} disks"));
+    }
+    Ok(())
+}

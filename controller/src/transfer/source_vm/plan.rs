@@ -1,0 +1,184 @@
+//! Decides what a source VM becomes, and how its disks arrive. A dry run and the import use the same plan.
+
+use bellwether_core::Vm;
+use bellwether_core::access::pools::Amounts;
+use bellwether_proto::v1;
+use bellwether_types::VmId;
+use bellwether_types::size::SECTOR_BYTES;
+use bellwether_types::text::shorten;
+
+use super::examine::Findings;
+use super::{Request, adopt, nics, settings};
+use crate::base::commit::refusal;
+use crate::base::controller::Controller;
+use crate::base::error::Error;
+use crate::scope::Scope;
+use crate::transfer::appliance::vm_name;
+use crate::vms::profile::checked_edit;
+use crate::vms::provision::{Extras, draft_vm, make_room, plan_extras};
+use crate::vms::settings::shared_uuid_note;
+
+pub const COPY: &str = "copy";
+pub const ADOPT: &str = "adopt";
+pub const UPLOAD: &str = "upload";
+
+/// The rates that the expected downtime assumes. The manual states them.
+const COPY_BYTES_PER_S: u64 = 200 << 20;
+const UPLOAD_BYTES_PER_S: u64 = 100 << 20;
+/// Limits on each list of sentences. They derive from the source's files, and end up in the replicated state.
+const SENTENCES_MAX: usize = 48;
+const SENTENCE_CHARS_MAX: usize = 600;
+
+pub struct Plan {
+    pub reply: v1::VmImportPlan,
+    /// The VM, whose first disks are the source's. `None` only if there is a blocker.
+    pub vm: Option<(Vm, Extras)>,
+    /// The size of each disk; empty if it is unknown.
+    pub disk_bytes: Vec<u64>,
+}
+
+pub fn plan(
+    controller: &Controller,
+    scope: &Scope,
+    id: VmId,
+    request: &Request,
+    findings: &Findings,
+) -> Plan {
+    let source = &findings.vm;
+    let name = if request.name.is_empty() { vm_name(&source.name) } else { request.name.clone() };
+    let mut reply = v1::VmImportPlan {
+        name,
+        storage: request.storage.clone(),
+        source: Some(source.clone()),
+        differences: source.differences.clone(),
+        blockers: source.blockers.clone(),
+        warnings: source.warnings.clone(),
+        ..Default::default()
+    };
+    if request.name.is_empty() && reply.name != source.name {
+        reply.differences.push(format!("Its name becomes `{}`", reply.name));
+    }
+    let disk_bytes = plan_disks(controller, request, findings, &mut reply);
+    let vm = match draft(controller, scope, id, request, findings, &mut reply) {
+        Ok(drafted) => Some(drafted),
+        Err(error) => {
+            reply.blockers.push(error.message().into());
+            None
+        }
+    };
+    for list in [&mut reply.differences, &mut reply.blockers, &mut reply.warnings] {
+        bound(list);
+    }
+    Plan { reply, vm, disk_bytes }
+}
+
+/// Chooses the method and the storage, and returns the size of each disk.
+fn plan_disks(
+    controller: &Controller,
+    request: &Request,
+    findings: &Findings,
+    reply: &mut v1::VmImportPlan,
+) -> Vec<u64> {
+    let source = &request.source;
+    let is_found = !findings.disks.is_empty() || !findings.refusal.is_empty();
+    if is_found {
+        reply.node.clone_from(&findings.node.name);
+        reply.disks.clone_from(&findings.disks);
+    }
+    if !findings.refusal.is_empty() {
+        reply.blockers.push(findings.refusal.clone());
+    }
+    if findings.vm.disks.is_empty() && findings.vm.blockers.is_empty() {
+        reply.blockers.push("it has no hard disk; create such a VM with `bell vm create`".into());
+    }
+    let mut sizes = Vec::from_iter(findings.disks.iter().map(|it| whole_sectors(it.bytes)));
+    if source.adopt {
+        reply.method = ADOPT.into();
+        reply.downtime_s = Some(0);
+        adopt::plan(&controller.state(), request, findings, reply);
+    } else if is_found {
+        reply.method = COPY.into();
+        let stored = findings.disks.iter().map(|it| it.stored_bytes).fold(0, u64::saturating_add);
+        if !findings.disks.is_empty() {
+            reply.downtime_s = Some(stored.div_ceil(COPY_BYTES_PER_S));
+        }
+    } else {
+        reply.method = UPLOAD.into();
+        reply.why_upload.clone_from(&findings.not_found);
+        sizes.clone_from(&source.uploaded_bytes);
+        if !sizes.is_empty() {
+            reply.downtime_s = Some(source.stored_bytes.div_ceil(UPLOAD_BYTES_PER_S));
+        }
+    }
+    for bytes in &sizes {
+        if let Err(rejection) = bellwether_core::check_size(*bytes) {
+            reply.blockers.push(rejection.text);
+        }
+    }
+    if controller.state().catalog.encrypting.contains(&reply.storage) {
+        reply.blockers.push(format!(
+            "storage {} encrypts its disks, and an import would put plaintext there; import to another storage, and \
+             then move the disks with `bell vm disk move`",
+            reply.storage
+        ));
+    }
+    sizes
+}
+
+fn whole_sectors(bytes: u64) -> u64 {
+    bytes.div_ceil(SECTOR_BYTES).saturating_mul(SECTOR_BYTES)
+}
+
+/// Builds the VM, and runs the checks of any new VM.
+fn draft(
+    controller: &Controller,
+    scope: &Scope,
+    id: VmId,
+    request: &Request,
+    findings: &Findings,
+    reply: &mut v1::VmImportPlan,
+) -> Result<(Vm, Extras), Error> {
+    let source = &findings.vm;
+    let spec = {
+        let state = controller.state();
+        let nics = nics::map(&state, request, &source.nics, reply);
+        settings::spec(&state, &request.options, findings, nics, reply)?
+    };
+    let edit = settings::labels(source, reply);
+    if reply.name.is_empty() {
+        return Err(Error::invalid("its name has no letter or digit; give it one with --name"));
+    }
+    let pool = request.options.pool.clone();
+    let mut create = v1::CreateVmRequest { spec: Some(spec), pool, ..Default::default() };
+    let places = make_room(&mut create, source.disks.len())?;
+    let mut vm = draft_vm(controller, scope, id, create, &places)?;
+    vm.profile = vm.profile.edited(checked_edit(scope, &vm, edit)?).map_err(refusal)?;
+    reply.warnings.extend(shared_uuid_note(controller, scope, id, &vm.spec.ext.settings));
+    let extras = plan_extras(controller, &mut vm, None)?;
+    let state = controller.state();
+    state.check_new_vm(&vm).map_err(refusal)?;
+    state.check_macs_free(id, &vm.spec, &[]).map_err(refusal)?;
+    Ok((vm, extras))
+}
+
+impl Plan {
+    /// Adds the blocker for a pool whose quota cannot take the disks. A task that has recorded them skips this.
+    pub fn check_quota(&mut self, controller: &Controller) {
+        let Some((vm, _)) = &self.vm else { return };
+        let bytes = self.disk_bytes.iter().copied().fold(0, u64::saturating_add);
+        let growth = vm.share().plus(Amounts::disk(bytes));
+        if let Err(rejection) = controller.state().check_quota(&vm.profile.pool, growth) {
+            self.reply.blockers.push(rejection.text);
+        }
+    }
+}
+
+fn bound(sentences: &mut Vec<String>) {
+    if sentences.len() > SENTENCES_MAX {
+        let omitted = sentences.split_off(SENTENCES_MAX - 1).len();
+        sentences.push(format!("{omitted} more are not listed"));
+    }
+    for sentence in sentences {
+        *sentence = shorten(sentence, SENTENCE_CHARS_MAX);
+    }
+}
