@@ -263,6 +263,18 @@ pub enum Bench {
         only: Option<String>,
     },
     Ft(bench_ft::Args),
+    /// Measure imports of other products' VMs: adoption, a copy beside `qemu-img convert`, and 100 VMs at once
+    Import {
+        /// Print the result as one JSON object on standard output
+        #[arg(long)]
+        json: bool,
+        /// The data on the disk that is copied [default: 4096]
+        #[arg(long, value_name = "MIB")]
+        size: Option<String>,
+        /// The build profile: release, lab or dev
+        #[arg(long, value_name = "PROFILE", default_value = "release")]
+        profile: String,
+    },
     Migrate(BenchMigrate),
     Scale(scale::Args),
     Vmm(bench_vmm::Args),
@@ -365,6 +377,13 @@ pub fn bench(which: &Bench) -> Result<()> {
             );
         }
         Bench::Ft(args) => return bench_ft::bench(args),
+        Bench::Import { json, size, profile } => {
+            return launch(
+                "bellwether-bench-backup",
+                Profile::parse(profile).unwrap_or(Profile::Release),
+                &forwarded(&[("json", *json), ("imports", true)], &[("size", size)]),
+            );
+        }
         Bench::Scale(args) => return scale::bench(args),
         Bench::Vmm(args) => return bench_vmm::bench(args),
         Bench::Migrate(args) => args,

@@ -57,6 +57,10 @@ static PREREQUISITES: [Prerequisite; 11] = [
         name: "root and namespaces",
         probe: Shell("unshare --mount --net --pid --fork setpriv --reuid 1879048193 true"),
     },
+    Prerequisite {
+        name: "loop devices and XFS",
+        probe: Shell("test -w \"$(losetup --find)\" && grep -qw xfs /proc/filesystems"),
+    },
     Prerequisite { name: "root and cgroup v1", probe: Shell("test -w /sys/fs/cgroup/pids/tasks") },
     Prerequisite {
         name: "guestfish with libguestfs-xfs",

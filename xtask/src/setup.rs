@@ -41,13 +41,14 @@ pub struct Args {
 const PACKAGES: [(&str, &[&str]); 1] = [("cc", &["gcc", "libc6-dev"])];
 /// The packages that only tests need: the reference implementations of ACPI tables and of qcow2, firmware, boot
 /// loaders, and the programs that networks, seeds, imports and guest services are tested against.
-const TEST_PACKAGES: [(&str, &[&str]); 19] = [
+const TEST_PACKAGES: [(&str, &[&str]); 20] = [
     ("vncsnapshot", &["vncsnapshot"]),
     ("swtpm", &["swtpm"]),
     ("/usr/sbin/nft", &["nftables"]),
     ("/usr/sbin/dnsmasq", &["dnsmasq-base"]),
     ("/usr/sbin/qemu-ga", &["qemu-guest-agent"]),
     ("/sbin/fsck.vfat", &["dosfstools"]),
+    ("/sbin/mkfs.xfs", &["xfsprogs"]),
     ("ip", &["iproute2"]),
     ("ping", &["iputils-ping"]),
     ("busybox", &["busybox-static"]),

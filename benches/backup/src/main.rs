@@ -5,6 +5,7 @@
 
 mod checkpoints;
 mod disk;
+mod imports;
 mod peer;
 mod recovery;
 
@@ -46,6 +47,9 @@ struct Cli {
     /// Measure thin checkpoints of that disk, and of one ten times as large, instead
     #[arg(long, conflicts_with = "recovery")]
     checkpoints: bool,
+    /// Measure imports of other products' VMs instead
+    #[arg(long, conflicts_with_all = ["recovery", "checkpoints"])]
+    imports: bool,
 }
 
 const VM: &str = "bench";
@@ -68,6 +72,8 @@ async fn main() -> Result<()> {
         recovery::measure(site, cli.size).await?
     } else if cli.checkpoints {
         checkpoints::measure(site, cli.size).await?
+    } else if cli.imports {
+        imports::measure(site, cli.size).await?
     } else {
         measure(site, cli.size).await?
     };

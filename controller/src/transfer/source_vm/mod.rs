@@ -73,8 +73,7 @@ pub async fn plan_vm_import(
     }
     let findings = examine::examine(controller, &request).await?;
     let mut plan = plan::plan(controller, scope, new_id(), &request, &findings);
-    plan.check_quota(controller);
-    adopt::check(controller, &findings, &mut plan).await;
+    plan.check_before_start(controller, &findings).await;
     if plan.reply.method == plan::UPLOAD && !scope.may_use_host_paths() {
         plan.reply.why_upload =
             "a node reads disks in place only for users with the permission host.paths".into();

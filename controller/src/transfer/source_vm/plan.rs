@@ -14,6 +14,7 @@ use crate::base::controller::Controller;
 use crate::base::error::Error;
 use crate::scope::Scope;
 use crate::transfer::appliance::vm_name;
+use crate::vms::lifecycle::inspect;
 use crate::vms::profile::checked_edit;
 use crate::vms::provision::{Extras, draft_vm, make_room, plan_extras};
 use crate::vms::settings::shared_uuid_note;
@@ -162,14 +163,23 @@ fn draft(
 }
 
 impl Plan {
-    /// Adds the blocker for a pool whose quota cannot take the disks. A task that has recorded them skips this.
-    pub fn check_quota(&mut self, controller: &Controller) {
+    /// Adds the blockers that would otherwise show only after the copy. A resumed task skips this, because its own
+    /// volumes and links would fail it.
+    pub async fn check_before_start(&mut self, controller: &Controller, findings: &Findings) {
         let Some((vm, _)) = &self.vm else { return };
         let bytes = self.disk_bytes.iter().copied().fold(0, u64::saturating_add);
         let growth = vm.share().plus(Amounts::disk(bytes));
-        if let Err(rejection) = controller.state().check_quota(&vm.profile.pool, growth) {
+        let quota = controller.state().check_quota(&vm.profile.pool, growth);
+        if let Err(rejection) = quota {
             self.reply.blockers.push(rejection.text);
         }
+        // The disks do not exist yet. Their problems are ignored, because the VM without NICs has them too.
+        let mut without_nics = vm.spec.clone();
+        without_nics.nics.clear();
+        if let Err(error) = inspect(controller, &vm.spec, Some(&without_nics)).await {
+            self.reply.blockers.push(error.message().into());
+        }
+        adopt::check(controller, findings, self).await;
     }
 }
 

@@ -83,10 +83,8 @@ async fn create(
     }
     let findings = task.unless_cancelled(examine::examine(controller, &request)).await?;
     let mut plan = plan::plan(controller, scope, task.new_vm_id(0), &request, &findings);
-    // A resumed task's own volumes and links would fail these checks.
     if !task.is_resumed {
-        plan.check_quota(controller);
-        adopt::check(controller, &findings, &mut plan).await;
+        plan.check_before_start(controller, &findings).await;
     }
     refuse_blocked(&plan, &request, &findings, upload)?;
     let files = v1::SourceReport { disks: findings.disks.clone(), ..Default::default() };

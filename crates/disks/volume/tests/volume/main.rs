@@ -1,6 +1,7 @@
 //! Tests on real file systems. The seed tests need `blkid`, `fsck.vfat` and `mtools`.
 #![allow(clippy::unwrap_used, reason = "these are tests; the lint only knows test functions")]
 
+mod adopt;
 mod copy;
 mod disk;
 mod marker;

@@ -1,8 +1,8 @@
 //! Tests that need a small file system or a block device.
 
 use bellwether_volume::{
-    CreateOptions, VolumeError, copy_storage, create, create_with, grow, remove, replace, space,
-    upload, upload_from,
+    CreateOptions, VolumeError, adopt, copy_storage, create, create_with, grow, remove, replace,
+    space, upload, upload_from,
 };
 use tempfile::tempdir;
 
@@ -12,9 +12,16 @@ use super::*;
 
 /// Runs the test `name` again in its own mount namespace, and gives it a tmpfs of 8 MiB.
 fn on_small_storage(name: &str, body: impl FnOnce(&Path)) {
+    in_mount_namespace(name, |storage| {
+        run(Command::new("mount").args(["-t", "tmpfs", "-o", "size=8m", "tmpfs"]).arg(storage));
+        body(storage);
+    });
+}
+
+/// Runs the test `name` again in its own mount namespace, and gives it an empty directory.
+fn in_mount_namespace(name: &str, body: impl FnOnce(&Path)) {
     const MOUNT_POINT: &str = "BELLWETHER_TEST_MOUNT_POINT";
     if let Some(storage) = std::env::var_os(MOUNT_POINT) {
-        run(Command::new("mount").args(["-t", "tmpfs", "-o", "size=8m", "tmpfs"]).arg(&storage));
         return body(Path::new(&storage));
     }
     let dir = tempdir().unwrap();
@@ -104,4 +111,46 @@ fn a_block_device_is_read_sparsely_and_never_changed() {
     assert_fails(replace(disk.path(), link.path()), "not a regular file");
     assert_fails(grow(&link, 40 * MIB, None, None), "not a regular file");
     assert_fails(remove(&link), "not a regular file");
+}
+
+#[test]
+#[ignore = "needs loop devices and XFS"]
+fn an_adopted_reflink_leaves_the_source_as_it_is() {
+    in_mount_namespace("an_adopted_reflink_leaves_the_source_as_it_is", |storage| {
+        let dir = tempdir().unwrap();
+        let image = sparse(dir.path().join("xfs"), 400, []);
+        run(Command::new("mkfs.xfs").args(["-q", "-m", "reflink=1"]).arg(&image));
+        run(Command::new("mount").args(["-o", "loop"]).arg(&image).arg(storage));
+        // There is no space for a second copy.
+        let source = sparse(storage.join("web-flat.vmdk"), 200, 0..200);
+        let disk = target(storage, "disks/web.raw");
+        assert!(adopt::check(&disk, &source).unwrap());
+        adopt::take(&disk, &source, true).unwrap();
+        adopt::release(&disk, &source).unwrap();
+        assert_same(&source, disk.path());
+        File::options().write(true).open(disk.path()).unwrap().write_all_at(&[0], 0).unwrap();
+        assert_eq!(fs::read(&source).unwrap()[0], 1);
+    });
+}
+
+#[test]
+#[ignore = "needs the right to mount"]
+fn a_linked_source_keeps_its_name_until_it_is_released() {
+    on_small_storage("a_linked_source_keeps_its_name_until_it_is_released", |storage| {
+        let (source, disk) = (sparse(storage.join("web.raw"), 2, [1]), target(storage, "disks/a"));
+        let contents = fs::read(&source).unwrap();
+        assert!(!adopt::check(&disk, &source).unwrap());
+        assert_fails(adopt::take(&disk, &source, false), "without reflinks");
+        // A cancellation removes the new name.
+        adopt::take(&disk, &source, true).unwrap();
+        remove(&disk).unwrap();
+        adopt::release(&disk, &source).unwrap();
+        assert_eq!(fs::read(&source).unwrap(), contents);
+        for _repeated in 0..2 {
+            adopt::take(&disk, &source, true).unwrap();
+            adopt::release(&disk, &source).unwrap();
+        }
+        assert!(!source.exists() && mode(disk.path()) == 0o600);
+        assert_eq!(fs::read(disk.path()).unwrap(), contents);
+    });
 }

@@ -14,7 +14,7 @@ use crate::compare::{items, same, text};
 use crate::driver::{Scope, Soak};
 use crate::faults::Fault;
 use crate::guest::CMDLINE;
-use crate::model::{Disk, Limits, Model, Nic, Vm};
+use crate::model::{Contents, Disk, Limits, Model, Nic, Vm};
 use crate::release::{V0_3, V0_4};
 use crate::settings::{
     self, AFFINITY, ANTI_AFFINITY, CDROM, GUEST_VALUE, MEMORY, QUARANTINE_ALLOW, QUARANTINED,
@@ -40,6 +40,7 @@ pub const OPERATIONS: &[Operation] = &[
     operation!("vm cdrom", 4, change_cd),
     operation!("vm clone", 3, clone),
     operation!("vm clone --detach", 1, clone_detached, Need::Release(V0_3)),
+    operation!("vm import of another product", 2, import_source_vm, Need::Release(V0_4)),
     operation!("vm export and import", 3, export_and_import, Need::Program("qemu-img")),
     operation!(
         "vm export --detach",
@@ -290,6 +291,24 @@ async fn clone_detached(soak: &mut Soak) -> Result<()> {
     soak.step(vm.site, line)
         .changes_when_detached(|model| model.add(vm.copy(&name, Purpose::Clone)))
         .await
+}
+
+/// Imports a VM from a Proxmox configuration, by a copy or by an adoption.
+async fn import_source_vm(soak: &mut Soak) -> Result<()> {
+    let (name, site, data) = (soak.new_vm_name()?, soak.site(), soak.random_disk());
+    let directory = soak.pair.cluster(site).storage().join("staging");
+    fs::create_dir_all(&directory)?;
+    fs::write(directory.join("vm-100-disk-0.raw"), &data)?;
+    let config =
+        format!("name: {name}\nmemory: 32\nostype: l26\nvirtio0: local:100/vm-100-disk-0.raw\n");
+    fs::write(directory.join("100.conf"), config)?;
+    let adopt = soak.rng.option("--adopt --yes", 2);
+    let line = format!("vm import {} --machine virt-1 {adopt}", directory.display());
+    let vm = Vm::new(site, &name, vec![Disk::new(None, Contents::of(&data))]);
+    soak.step(site, line).changes(|model| model.add(vm)).await?;
+    fs::remove_dir_all(directory)?;
+    let boot = format!("vm set {name} {}", soak.kernel(site));
+    soak.step(site, boot).changes_nothing().await
 }
 
 async fn export_and_import(soak: &mut Soak) -> Result<()> {

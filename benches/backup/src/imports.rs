@@ -1,0 +1,142 @@
+//! Measures imports of other products' VMs. Times are those of whole commands, from a cold page cache.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::time::Instant;
+
+use anyhow::{Result, ensure};
+use bellwether_cluster_tests::backup::Site;
+use bellwether_cluster_tests::measure::median;
+use bellwether_cluster_tests::process::{processes_of, status_field};
+use bellwether_cluster_tests::report::{Goal, Report};
+use serde_json::json;
+use tokio::process::Command;
+
+use crate::disk;
+
+const TURNS: usize = 5;
+const MANY: usize = 100;
+/// The size of a small VM's disk, and the data on a disk that is adopted.
+const SMALL_MIB: u64 = 16;
+
+pub async fn measure(site: Site, mib: u64) -> Result<(Site, Report, Vec<String>)> {
+    let mut report = Report::default();
+    adoption(&site, &mut report).await?;
+    for format in ["qcow2", "vhdx", "vmdk"] {
+        copy(&site, &mut report, format, mib).await?;
+    }
+    many(&site, &mut report).await?;
+    let version = Command::new("qemu-img").arg("--version").output().await?.stdout;
+    let version = String::from_utf8(version)?.lines().next().unwrap_or_default().to_owned();
+    Ok((site, report, vec![version]))
+}
+
+/// An empty directory on the storage.
+fn staging(site: &Site) -> Result<PathBuf> {
+    let directory = site.cluster.storage().join("staging");
+    if directory.exists() {
+        fs::remove_dir_all(&directory)?;
+    }
+    fs::create_dir(&directory)?;
+    Ok(directory)
+}
+
+/// Writes the Proxmox configuration of the VM `vm-NUMBER`, and returns the path for its disk.
+fn describe(directory: &Path, number: usize, format: &str) -> Result<PathBuf> {
+    let file = format!("vm-{number}-disk-0.{format}");
+    let config = format!("memory: 64\nostype: l26\nvirtio0: local:{number}/{file}\n");
+    fs::write(directory.join(format!("{number}.conf")), config)?;
+    Ok(directory.join(file))
+}
+
+async fn import(site: &Site, directory: &Path, options: &str) -> Result<f64> {
+    disk::evict(directory)?;
+    let started = Instant::now();
+    site.bell(&format!("vm import {} {options}", directory.display())).await?;
+    Ok(started.elapsed().as_secs_f64())
+}
+
+async fn delete(site: &Site, number: usize) -> Result<()> {
+    site.bell(&format!("vm delete vm-{number} --delete-disks --yes")).await.map(drop)
+}
+
+async fn adoption(site: &Site, report: &mut Report) -> Result<()> {
+    let (mut small, mut large) = (Vec::new(), Vec::new());
+    for _ in 0..TURNS {
+        for (gib, times) in [(1, &mut small), (100, &mut large)] {
+            let directory = staging(site)?;
+            let path = describe(&directory, 100, "raw")?;
+            disk::fill(&path, SMALL_MIB)?;
+            File::options().write(true).open(path)?.set_len(gib << 30)?;
+            times.push(import(site, &directory, "--adopt --yes").await?);
+            delete(site, 100).await?;
+        }
+    }
+    let (small, large) = (median(small), median(large));
+    let details = json!({ "1_gib_s": small, "100_gib_s": large });
+    report.add("adoption_100_gib_ratio", large / small, Goal::AtMost(1.2), details);
+    Ok(())
+}
+
+/// Converts an image, and flushes the result, as an import does.
+async fn convert(from: &Path, format: &str, to: &Path) -> Result<()> {
+    let mut convert = Command::new("qemu-img");
+    convert.args(["convert", "-t", "writeback", "-O", format]).arg(from).arg(to);
+    ensure!(convert.status().await?.success(), "qemu-img failed");
+    Ok(File::open(to)?.sync_all()?)
+}
+
+async fn copy(site: &Site, report: &mut Report, format: &str, mib: u64) -> Result<()> {
+    let (directory, raw) = (staging(site)?, site.cluster.storage().join("peer.raw"));
+    let image = describe(&directory, 100, format)?;
+    disk::fill(&raw, mib)?;
+    convert(&raw, format, &image).await?;
+    let (mut ours, mut theirs) = (Vec::new(), Vec::new());
+    for _ in 0..TURNS {
+        fs::remove_file(&raw)?;
+        disk::evict(&directory)?;
+        let started = Instant::now();
+        convert(&image, "raw", &raw).await?;
+        theirs.push(started.elapsed().as_secs_f64());
+        ours.push(import(site, &directory, "").await?);
+        let spec = site.cluster.admin().vm("vm-100").await?.spec.unwrap_or_default();
+        disk::ensure_same(spec.disks[0].path.as_ref(), &raw)?;
+        delete(site, 100).await?;
+    }
+    fs::remove_file(raw)?;
+    let (ours, theirs) = (median(ours), median(theirs));
+    let details = json!({ "bellwether_s": ours, "qemu_img_s": theirs });
+    report.add(&format!("copy_{format}_ratio"), ours / theirs, Goal::AtMost(1.1), details);
+    Ok(())
+}
+
+/// The highest peak resident memory of any controller.
+fn controller_kib(site: &Site) -> u64 {
+    let mut most = 0;
+    for process in processes_of(site.cluster.root()) {
+        if process.program == "bellwether-controller" {
+            let text = status_field(process.pid, "VmHWM").unwrap_or_default();
+            most = most.max(text.trim_end_matches("kB").trim().parse().unwrap_or_default());
+        }
+    }
+    most
+}
+
+async fn many(site: &Site, report: &mut Report) -> Result<()> {
+    let mut one = Vec::new();
+    let directory = staging(site)?;
+    disk::fill(&describe(&directory, 100, "raw")?, SMALL_MIB)?;
+    for _ in 0..TURNS {
+        one.push(import(site, &directory, "").await?);
+        delete(site, 100).await?;
+    }
+    for number in 101..100 + MANY {
+        disk::fill(&describe(&directory, number, "raw")?, SMALL_MIB)?;
+    }
+    let before_kib = controller_kib(site);
+    let (one, all) = (median(one), import(site, &directory, "").await?);
+    let growth_kib = controller_kib(site) - before_kib;
+    let details = json!({ "one_s": one, "all_s": all, "controller_growth_kib": growth_kib });
+    report.add("100_vms_time_per_vm_ratio", all / MANY as f64 / one, Goal::AtMost(1.2), details);
+    Ok(())
+}
