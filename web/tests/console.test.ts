@@ -30,6 +30,7 @@ import {
 import { bell, consoleUrl, control, EMULATED_BOOT, eventually, NODES, setting, withProvider } from './cluster.js';
 import { doDailyWork, option } from './daily.js';
 import { fillInForms } from './forms.js';
+import { importFromProxmox } from './import.js';
 import { showsLostHost, showsLostLeader } from './incidents.js';
 import { showLoad } from './load.js';
 import { FIRST_LOAD_BYTES_MAX } from './measure.js';
@@ -343,6 +344,7 @@ step('a VM is exported, imported from the download, and deleted with its disks',
 
   await visit(admin, '/vms');
   await button(admin, 'Import VM').click();
+  await admin.getByRole('menuitem', { name: 'From an OVA…' }).click();
   await field(admin, 'File').setInputFiles({ name: 'imported.ova', mimeType: 'application/x-tar', buffer });
   assert.deepEqual(await inaccessible(admin), []);
   await submit(admin, 'Import');
@@ -358,6 +360,8 @@ step('a VM is exported, imported from the download, and deleted with its disks',
   await admin.getByText('Delete: done for 2 VMs').waitFor();
   assert.doesNotMatch(await bell('disk', 'list'), /imported-|original-/);
 });
+
+importFromProxmox(admin);
 
 step('a node converts an uploaded image, and refuses a URL on its loopback address', async () => {
   await visit(admin, '/images');

@@ -88,6 +88,10 @@ interface FormDialogProps extends DialogProps {
   action: string;
   danger?: boolean;
   disabled?: boolean;
+  /** For a step of a wizard: success does not close the dialog. */
+  staysOpen?: boolean;
+  /** Adds a button that leads to the previous step. */
+  onBack?: () => void;
   /**
    * The dialog closes if this succeeds, and otherwise shows the error and marks its field. If it was closed meanwhile,
    * a toast shows the error.
@@ -95,7 +99,16 @@ interface FormDialogProps extends DialogProps {
   onSubmit: () => Promise<unknown>;
 }
 
-export function FormDialog({ action, danger, disabled, onSubmit, children, ...modal }: FormDialogProps) {
+export function FormDialog({
+  action,
+  danger,
+  disabled,
+  staysOpen,
+  onBack,
+  onSubmit,
+  children,
+  ...modal
+}: FormDialogProps) {
   const close = useClose();
   const isOpen = useRef(true);
   useLayoutEffect(() => () => void (isOpen.current = false), []);
@@ -103,7 +116,11 @@ export function FormDialog({ action, danger, disabled, onSubmit, children, ...mo
     if (isOpen.current) throw error;
     toastError(error, modal.title);
   };
-  const submit = useSubmit(() => onSubmit().then(close, fail).finally(refresh));
+  const submit = useSubmit(() =>
+    onSubmit()
+      .then(staysOpen ? undefined : close, fail)
+      .finally(refresh),
+  );
   const hasWork = useStore(works).some(isPending) && submit.busy;
   const [errorId, body] = [useId(), useRef<HTMLDivElement>(null)];
   // The fields learn of the error only after this component's layout effects.
@@ -124,6 +141,11 @@ export function FormDialog({ action, danger, disabled, onSubmit, children, ...mo
         </div>
         <div class="dialog-foot">
           <Button onClick={close}>{hasWork ? 'Continue in the background' : 'Cancel'}</Button>
+          {onBack && (
+            <Button disabled={submit.busy} onClick={onBack}>
+              Back
+            </Button>
+          )}
           <Button submit kind={danger ? 'danger' : 'primary'} busy={submit.busy} disabled={disabled}>
             {action}
           </Button>

@@ -1,4 +1,4 @@
-import type { ComponentChildren } from 'preact';
+import { Fragment, type ComponentChildren } from 'preact';
 import { useState } from 'preact/hooks';
 import { Icon } from './icon';
 import { orDash } from './layout';
@@ -25,6 +25,8 @@ interface TableProps<Row> {
   rowKey?: (row: Row) => string | number;
   /** False entries are left out. */
   columns: (Column<Row> | false)[];
+  /** Shown under each row, across all columns. */
+  below?: (row: Row) => ComponentChildren;
   /** Shown instead of a table without rows. */
   empty?: ComponentChildren;
   /** The number of rows on a page. */
@@ -33,7 +35,7 @@ interface TableProps<Row> {
   onSort?: (isSorted: boolean) => void;
 }
 
-export function Table<Row>({ label, look, rows, rowKey, columns, empty, size = 100, onSort }: TableProps<Row>) {
+export function Table<Row>({ label, look, rows, rowKey, columns, below, empty, size = 100, onSort }: TableProps<Row>) {
   const [order, setOrder] = useState({ title: '', sign: 0 });
   const shown = columns.filter((column) => column !== false);
   const key = ({ sort, cell }: Column<Row>, row: Row) => sort?.(row) ?? keyOf(cell(row));
@@ -80,13 +82,22 @@ export function Table<Row>({ label, look, rows, rowKey, columns, empty, size = 1
           </thead>
           <tbody>
             {page.rows.map((row, index) => (
-              <tr key={rowKey?.(row) ?? index}>
-                {shown.map(({ title, kind, cell }) => (
-                  <td key={title} class={kind} data-title={title}>
-                    {kind === 'actions' ? cell(row) : orDash(cell(row))}
-                  </td>
-                ))}
-              </tr>
+              <Fragment key={rowKey?.(row) ?? index}>
+                <tr>
+                  {shown.map(({ title, kind, cell }) => (
+                    <td key={title} class={kind} data-title={title}>
+                      {kind === 'actions' ? cell(row) : orDash(cell(row))}
+                    </td>
+                  ))}
+                </tr>
+                {below && (
+                  <tr class="below">
+                    <td class="text" colSpan={shown.length}>
+                      {below(row)}
+                    </td>
+                  </tr>
+                )}
+              </Fragment>
             ))}
           </tbody>
         </table>

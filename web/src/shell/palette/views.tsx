@@ -79,6 +79,8 @@ const allActions = (): Action[] => [
     dialog: () => import('../../views/vms/create').then(({ Create }) => <Create />) },
   { label: 'Import VM', words: 'deploy ova ovf appliance', href: '/vms', allowed: can('volume.manage') && canAnywhere('vm.create'),
     dialog: () => import('../../views/vms/transfer').then(({ ImportVm }) => <ImportVm />) },
+  { label: 'Import VMs from another product', words: 'vmware esxi vsphere proxmox pve libvirt kvm hyper-v hyperv migrate in v2v adopt', href: '/vms', allowed: canAnywhere('vm.create'),
+    dialog: () => import('../../views/vms/import').then(({ ImportWizard }) => <ImportWizard />) },
   { label: 'Import image', words: 'upload iso template qcow2 vhdx vmdk', href: '/images', allowed: can('volume.manage'),
     dialog: () => import('../../views/images').then(({ Import }) => <Import />) },
   { label: 'Create disk', words: 'new virtual hard volume', href: '/storages', allowed: canAnywhere('volume.manage'),

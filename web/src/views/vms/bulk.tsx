@@ -9,19 +9,19 @@ import { compareNames } from '../../search';
 import { toast } from '../../state/toasts';
 import { runWork } from '../../state/work';
 import { Dialog, Notice, openDialog, Table } from '../../ui';
-import { finished, subject } from './requests';
+import { finished } from './requests';
 
 const PARALLEL = 4;
 /** The least time for each request. It leaves half of the default rate limit to the views. */
 const REQUEST_MS = 160;
 const NAMES_SHOWN = 8;
 
-export interface Bulk {
+export interface Bulk<Item = Vm> {
   /** What is done, such as `Start`. */
   action: string;
-  vms: Vm[];
+  vms: Item[];
   /** The request for one VM. If its reply names a task, that task decides the outcome. */
-  run: (vm: Vm, signal: AbortSignal) => Promise<{ task?: number } | void>;
+  run: (vm: Item, signal: AbortSignal) => Promise<{ task?: number } | void>;
   /** For requests that depend on each other. */
   inTurn?: boolean;
   /** Runs after the last request, whatever the outcome. */
@@ -37,26 +37,37 @@ interface Failure {
  * For one VM, resolves or rejects with its request. Several become work in the task panel, which is done only if all
  * have succeeded, and otherwise ends with a list of those that have not.
  */
-export async function forEach(bulk: Bulk): Promise<void> {
+export function forEach(bulk: Bulk): Promise<void> {
+  return forEachNamed(bulk, nameOf);
+}
+
+/** Like `forEach`, for VMs that do not exist yet. */
+export async function forEachNamed<Item>(bulk: Bulk<Item>, name: (vm: Item) => string): Promise<void> {
   const { action, vms, run, afterwards } = bulk;
   if (vms.length === 1 && vms[0]) {
     await run(vms[0], new AbortController().signal);
     return afterwards?.();
   }
-  const title = `${action}: ${subject(vms)}`;
+  const subject = plural(vms.length, 'VM');
+  const title = `${action}: ${subject}`;
   const work = async (signal: AbortSignal, report: Report) => {
-    const failures = await runAll(bulk, signal, report);
+    const failures = await runAll(bulk, name, signal, report);
     afterwards?.();
-    if (failures.length === 0) return toast(`${action}: done for ${subject(vms)}`);
+    if (failures.length === 0) return toast(`${action}: done for ${subject}`);
     openDialog(<Failures title={title} failures={failures} total={vms.length} />);
     signal.throwIfAborted();
-    throw new ApiError('partly', `not done for ${count(failures.length)} of ${subject(vms)}`);
+    throw new ApiError('partly', `not done for ${count(failures.length)} of ${subject}`);
   };
   // The task panel and the dialog have told of the failure.
   runWork(title, work).catch(() => undefined);
 }
 
-async function runAll({ vms, run, inTurn }: Bulk, signal: AbortSignal, report: Report): Promise<Failure[]> {
+async function runAll<Item>(
+  { vms, run, inTurn }: Bulk<Item>,
+  name: (vm: Item) => string,
+  signal: AbortSignal,
+  report: Report,
+): Promise<Failure[]> {
   const waiting = [...vms];
   const failures: Failure[] = [];
   let ended = 0;
@@ -64,12 +75,12 @@ async function runAll({ vms, run, inTurn }: Bulk, signal: AbortSignal, report: R
   // Tasks are followed one by one, beside the requests, so that a slow guest delays no other VM.
   let tasks = Promise.resolve();
 
-  const end = (vm: Vm, thrown?: unknown) => {
-    if (thrown) failures.push({ vm: nameOf(vm), error: errorOf(thrown) });
+  const end = (vm: Item, thrown?: unknown) => {
+    if (thrown) failures.push({ vm: name(vm), error: errorOf(thrown) });
     const failed = failures.length > 0 ? `, ${count(failures.length)} failed` : '';
     report({ step: `${count(++ended)} of ${count(vms.length)}${failed}` });
   };
-  const follow = async (vm: Vm, task: number) => {
+  const follow = async (vm: Item, task: number) => {
     try {
       await retrying(signal, () => finished(Promise.resolve({ task }), signal));
       end(vm);
@@ -82,7 +93,7 @@ async function runAll({ vms, run, inTurn }: Bulk, signal: AbortSignal, report: R
       );
     }
   };
-  const send = async (vm: Vm) => {
+  const send = async (vm: Item) => {
     try {
       const task = (await run(vm, signal))?.task;
       if (task) tasks = tasks.then(() => follow(vm, task));

@@ -1,12 +1,13 @@
 import { usePath } from '../../state/router';
 import { can, canAnywhere } from '../../state/session';
 import { act } from '../../state/toasts';
-import { Button, openDialog, Page } from '../../ui';
+import { Menu, openDialog, Page } from '../../ui';
 import { CreateVmButton } from './create';
 import { VmPage } from './detail';
 import { VmBrowser } from './list';
 
 const openImport = () => import('./transfer').then(({ ImportVm }) => openDialog(<ImportVm />));
+const openWizard = () => import('./import').then(({ ImportWizard }) => openDialog(<ImportWizard />));
 
 export default function Vms() {
   const [, name] = usePath();
@@ -14,9 +15,16 @@ export default function Vms() {
   const actions = (
     <>
       {can('volume.manage') && canAnywhere('vm.create') && (
-        <Button icon="upload" onClick={() => act(openImport)}>
+        <Menu
+          label="Import VM"
+          icon="upload"
+          items={[
+            { label: 'From an OVA…', onSelect: () => act(openImport) },
+            { label: 'From VMware, Proxmox VE, libvirt or Hyper-V…', onSelect: () => act(openWizard) },
+          ]}
+        >
           Import VM
-        </Button>
+        </Menu>
       )}
       <CreateVmButton />
     </>

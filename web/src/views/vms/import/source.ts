@@ -1,0 +1,48 @@
+// What the user says about the VMs of another product, and its limits.
+
+import { ApiError } from '../../../api/error';
+
+export const EXTENSIONS = ['.vmx', '.conf', '.xml', '.json'];
+export const FILES_MAX = 1000;
+export const FILE_KIB_MAX = 256;
+export const DIRECTORIES_MAX = 16;
+
+export interface Source {
+  files: File[];
+  directories: string[];
+  adopt: boolean;
+  storage: string;
+  pool: string;
+  start: boolean;
+}
+
+export const NO_SOURCE: Source = { files: [], directories: [], adopt: false, storage: '', pool: '', start: false };
+
+/** Throws an error that names its field. */
+export function checkSource({ files, directories }: Source): void {
+  if (files.length === 0) refuse('files', 'No file is chosen.', 'Choose the description of each VM.');
+  if (files.length > FILES_MAX) {
+    refuse('files', `${files.length} files are too many.`, `Choose at most ${FILES_MAX} at a time.`);
+  }
+  for (const { name, size } of files) {
+    if (!EXTENSIONS.some((it) => name.toLowerCase().endsWith(it))) {
+      refuse('files', `The file “${name}” does not describe a VM.`, `Choose only ${EXTENSIONS.join(', ')} files.`);
+    }
+    if (size > FILE_KIB_MAX * 1024) {
+      refuse('files', `The file “${name}” is larger than ${FILE_KIB_MAX} KiB.`, 'Choose descriptions, not disks.');
+    }
+  }
+  if (directories.length === 0) refuse('directories', 'No directory is given.', 'Enter the one that holds the disks.');
+  if (directories.length > DIRECTORIES_MAX) {
+    refuse('directories', `${directories.length} directories are too many.`, `Enter at most ${DIRECTORIES_MAX}.`);
+  }
+  for (const directory of directories) {
+    if (!directory.startsWith('/')) {
+      refuse('directories', `The path “${directory}” is not absolute.`, 'Begin it with a slash.');
+    }
+  }
+}
+
+function refuse(field: keyof Source, message: string, remedy: string): never {
+  throw new ApiError('invalid_argument', message, remedy, field);
+}

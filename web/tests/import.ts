@@ -1,0 +1,98 @@
+// The step of `console.test.ts` about the wizard that imports VMs of other products.
+
+import assert from 'node:assert/strict';
+import { mkdir, rm, writeFile } from 'node:fs/promises';
+import { join } from 'node:path';
+import type { Page } from 'playwright-core';
+import { button, dialog, field, inaccessible, rest, step, submit, unreadable, visit } from './browser.js';
+import { bell } from './cluster.js';
+import { ask, option } from './daily.js';
+
+const VM = 'moved-in';
+const MAC = 'bc:24:11:5e:00:01';
+const MARKUP = '<b>bold';
+
+/** The configuration of a Proxmox VE guest with one disk and one NIC. */
+function configuration(id: number, name: string, mac: string): string {
+  const lines = [
+    'boot: order=virtio0',
+    'cores: 1',
+    'memory: 64',
+    `name: ${name}`,
+    `net0: virtio=${mac.toUpperCase()},bridge=vmbr7,tag=30`,
+    'ostype: l26',
+    `virtio0: local:${id}/vm-${id}-disk-0.raw,size=1M`,
+  ];
+  return `${lines.join('\n')}\n`;
+}
+
+/** Writes two VMs, of which the second lacks its disk. Returns the paths of their descriptions. */
+async function writeSource(directory: string): Promise<string[]> {
+  const [whole, broken] = [join(directory, '701.conf'), join(directory, `702${MARKUP}.conf`)];
+  await mkdir(join(directory, 'images/701'), { recursive: true });
+  await writeFile(join(directory, 'images/701/vm-701-disk-0.raw'), Buffer.alloc(1 << 20, 7));
+  await writeFile(whole, configuration(701, 'old-name', MAC));
+  await writeFile(broken, configuration(702, 'old-name', 'bc:24:11:5e:00:02'));
+  return [whole, broken];
+}
+
+async function chooseSource(page: Page, files: string[], directory: string): Promise<void> {
+  await visit(page, '/vms');
+  await ask(page, 'v2v');
+  await option(page, 'Import VMs from another product… Action').click();
+  await field(page, 'Descriptions').setInputFiles(files);
+  assert.equal(await dialog(page).getByRole('link', { name: 'Manual' }).getAttribute('href'), '/manual/howto/import');
+  const directories = field(page, 'Directories of the disks');
+  await directories.fill('relative');
+  await button(dialog(page), 'Next').click();
+  await directories.and(page.locator('[aria-invalid=true]')).waitFor();
+  await directories.fill(directory);
+  await button(dialog(page), 'Next').click();
+}
+
+async function review(page: Page): Promise<void> {
+  const table = page.getByRole('table', { name: 'VMs to import' });
+  await table.getByText('copy the disks to a place that a node can read').waitFor();
+  assert(await field(table, `Select 702${MARKUP}.conf`).isDisabled());
+  assert.equal(await table.locator('b').count(), 0);
+  const duplicates = table.getByText('Another VM in this list has the same name.');
+  assert.equal(await duplicates.count(), 2);
+
+  await field(table, 'Name for 701.conf').fill(VM);
+  await duplicates.first().waitFor({ state: 'detached' });
+  await button(dialog(page), 'Import 1 VM').and(page.locator(':enabled')).waitFor();
+  const row = table.getByRole('row').filter({ has: field(page, 'Name for 701.conf') });
+  assert.match(await row.innerText(), /Ready\s+Proxmox VE\s+Copy\s+1 MiB/);
+  await dialog(page).getByText('1 of 2 VMs selected, with 1 MiB of disks. 1 is blocked.').waitFor();
+  await page.screenshot({ path: '.build/screenshots/import-review.png', caret: 'initial' });
+  assert.deepEqual([...(await inaccessible(page)), ...(await unreadable(page))], []);
+}
+
+export function importFromProxmox(page: Page): void {
+  step('the wizard imports a VM of Proxmox VE, and blocks one whose disk is missing', async () => {
+    const { storages } = await rest<{ storages: { name: string; path: string }[] }>(page, 'GET', '/storages');
+    const storage = storages.find((it) => it.name === 'default') ?? assert.fail('no default storage');
+    const directory = join(storage.path, 'from-proxmox');
+    await chooseSource(page, await writeSource(directory), directory);
+
+    await field(page, 'vmbr7.30').selectOption('bridge:');
+    await field(page, 'Bridge for vmbr7.30').fill('br-moved');
+    await button(dialog(page), 'Next').click();
+    await review(page);
+
+    const reply = page.waitForResponse('**/api/v1/vm-import');
+    await submit(page, 'Import 1 VM');
+    const { task } = (await (await reply).json()) as { task: number };
+    const { outcome, error } = await rest<{ outcome: string; error: string }>(page, 'GET', `/tasks/${task}/wait`);
+    assert.equal(outcome, 'done', error);
+    await page.locator('main').getByRole('link', { name: VM, exact: true }).waitFor();
+    const { spec } = await rest<{ spec: { nics: { mac: string; bridge: string }[] } }>(page, 'GET', `/vms/${VM}`);
+    assert.deepEqual(
+      spec.nics.map((it) => [it.mac.toLowerCase(), it.bridge]),
+      [[MAC, 'br-moved']],
+    );
+
+    await bell('vm', 'delete', VM, '--delete-disks', '--yes');
+    await rm(directory, { recursive: true });
+  });
+}
