@@ -1,8 +1,9 @@
-//! Puts each NIC of a source VM on a network here, and keeps its VLAN.
+//! Puts each NIC of a source VM on a network here, and keeps its VLANs.
 
 use bellwether_core::State;
 use bellwether_proto::v1;
 use bellwether_types::text::{excerpt, shell_word};
+use bellwether_types::vm::Trunk;
 
 use super::Request;
 
@@ -34,8 +35,8 @@ pub fn map(
         } else if source.vlan != 0 {
             reply.differences.push(format!("NIC {label} leaves VLAN {} for {place}", source.vlan));
         }
-        if !source.trunk.is_empty() {
-            reply.blockers.push(format!("NIC {label} is a trunk; remove it from the description"));
+        if nic.has_trunk() {
+            phrase += &format!(", trunk {}", nic.trunk);
         }
         reply.kept.push(phrase);
         mapped.push(nic);
@@ -55,6 +56,8 @@ fn connect(
         Some(to) => to,
         None => unmapped(state, request, source)?,
     };
+    let trunk = Trunk::parse_optional(&source.trunk)
+        .map_err(|why| format!("has a trunk that cannot be kept: {why}"))?;
     let mut nic = v1::Nic {
         mac: source.mac.clone(),
         model: source.model.clone(),
@@ -62,6 +65,7 @@ fn connect(
         link: if source.is_down { "down" } else { "up" }.into(),
         spoofing: if source.may_spoof { "allow" } else { "deny" }.into(),
         vlan: source.vlan,
+        trunk: trunk.map(|trunk| trunk.to_string()).unwrap_or_default(),
         ..Default::default()
     };
     if let Some(bridge) = to.strip_prefix(BRIDGE_PREFIX) {
@@ -74,6 +78,12 @@ fn connect(
             excerpt(to)
         ));
     };
+    if nic.has_trunk() && network.overlay.is_some() {
+        return Err(format!(
+            "is a trunk, and network {to} has no VLANs; map it to a network of the kind bridge, or to \
+             `{BRIDGE_PREFIX}NAME`"
+        ));
+    }
     nic.bridge.clone_from(&network.bridge);
     // A plain bridge carries any VLAN. Any other network would join VLANs that the source kept apart.
     let has_own_vlan = network.overlay.is_some() || network.vlan != 0;
@@ -161,5 +171,23 @@ mod tests {
         assert!(place(10, &[("vmbr0", "dmz")]).unwrap_err().contains("vmbr0.10=NETWORK"));
         assert!(place(0, &[]).unwrap_err().contains("vmbr0=NETWORK"));
         assert!(place(0, &[("vmbr0", "gone")]).unwrap_err().contains("no network here"));
+    }
+
+    #[test]
+    fn a_nic_keeps_its_trunk() {
+        let networks = [("vmbr0".into(), "bridge:br0".into())].into_iter().collect();
+        let request = Request {
+            source: v1::ImportSource { networks, ..Default::default() },
+            name: String::new(),
+            storage: String::new(),
+            has_storage: false,
+            options: Default::default(),
+        };
+        let (network, trunk) = ("vmbr0".into(), "20-29,10".into());
+        let source = v1::SourceNic { network, trunk, ..Default::default() };
+        let mut reply = v1::VmImportPlan::default();
+        let nics = map(&State::default(), &request, &[source], &mut reply);
+        assert_eq!(nics[0].trunk, "10,20-29");
+        assert!(reply.kept[0].ends_with(", trunk 10,20-29"), "{:?}", reply.kept);
     }
 }
