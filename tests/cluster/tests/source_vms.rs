@@ -134,11 +134,11 @@ async fn a_source_that_changes_or_runs_is_refused(site: &Site, directory: &Path)
 async fn only_a_user_with_host_paths_reads_in_place(site: &Site, directory: &Path) -> Result<()> {
     let token = site.cluster.token("helpdesk", "operator").await?;
     let rest = Rest::new(&site.cluster, 1)?.with_token(&token);
-    // "memory: 64\nvirtio0: local:100/vm-100-disk-1.raw\n"
-    let description = "bWVtb3J5OiA2NAp2aXJ0aW8wOiBsb2NhbDoxMDAvdm0tMTAwLWRpc2stMS5yYXcK";
+    let bytes = fs::read(directory.join("100.conf"))?;
+    let description = Vec::from_iter(bytes.iter().map(|byte| format!("{byte:02x}"))).concat();
     let source =
         json!({"file_name": "100.conf", "description": description, "directories": [directory]});
-    let body = Some(json!({ "source": source }));
+    let body = Some(json!({ "source": source, "name": "other" }));
     let plan = rest.send("POST", "/api/v1/vm-import-plan", body.clone()).await?.json;
     ensure!(plan["method"] == "upload" && plan["disks"] == json!([]), "{plan}");
     let refusal = rest.send("POST", "/api/v1/vm-import", body).await?.json.to_string();

@@ -151,8 +151,9 @@ pub async fn take(
 pub async fn release(controller: &Controller, source: &str, path: &str) -> Result<(), Error> {
     let name = controller.state().storage_of(path.as_ref()).to_owned();
     let storage = controller.state().storage(&name).map_err(refusal)?;
-    let node = mover::node_seeing(controller, &[&name], |it| it.capabilities.contains(SOURCE_VMS));
-    let worker = Worker::on(controller, &node.await?)?;
+    let node =
+        mover::node_seeing(controller, &[&name], |it| it.capabilities.contains(SOURCE_VMS)).await?;
+    let worker = Worker::on(controller, &node)?;
     let file = v1::FileRef { storage: Some(storage_ref(&storage)), path: path.into() };
     call(&worker, Step::Release, &file, source, false).await.map(drop)
 }

@@ -6,7 +6,7 @@ use bellwether_import::Devices;
 use bellwether_proto::v1;
 use bellwether_types::spec::MEMORY_STEP_MIB;
 use bellwether_types::text::excerpt;
-use bellwether_types::vm::settings::SMBIOS_UUID;
+use bellwether_types::vm::settings::table::SMBIOS_UUID;
 use bellwether_types::vm::{DiskBus, Firmware, MachineType, NicModel};
 use uuid::Uuid;
 
