@@ -316,13 +316,22 @@ impl HostFiles for FilesService {
         let step = Step::try_from(step)
             .map_err(|_| Status::unimplemented("this agent does not know the step"))?;
         let (file, source) = (FileRef::parse(file)?, parse_path(&source)?);
-        let checked = Some(source.clone());
-        let adopt = move |target: &Target, _: Report| match step {
-            Step::Check => volume::adopt::check(target, &source),
-            Step::Take => volume::adopt::take(target, &source, may_link).map(|()| false),
-            Step::Release => volume::adopt::release(target, &source).map(|()| false),
+        let node = self.node.clone();
+        let adopt = move |target: &Target, _: Report| {
+            // A checkpoint's disk may be copied, but not taken away, so `on_file_from` is too lenient.
+            if let Some(node) = node {
+                let storage = node.session.storage().unwrap_or_default();
+                if let Err(why) = node.own_files.check("file", &source, &storage) {
+                    return Err(VolumeError::Refused(why.to_string()));
+                }
+            }
+            match step {
+                Step::Check => volume::adopt::check(target, &source),
+                Step::Take => volume::adopt::take(target, &source, may_link).map(|()| false),
+                Step::Release => volume::adopt::release(target, &source).map(|()| false),
+            }
         };
-        let has_reflinks = self.on_file_from(file, checked, adopt).await?;
+        let has_reflinks = self.on_file(file, adopt).await?;
         Ok(Response::new(v1::AdoptFileReply { has_reflinks }))
     }
 
