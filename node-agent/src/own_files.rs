@@ -106,7 +106,20 @@ impl OwnFiles {
                 return true;
             }
         }
+        let is_in_dev = fs::metadata("/dev").is_ok_and(|it| it.dev() == found.dev());
         self.find(directory, storage).is_some()
+            || (is_in_dev && self.has_own_device(directory, storage))
+    }
+
+    /// Whether one of the block devices in a directory stores the cluster's own files.
+    fn has_own_device(&self, directory: &Path, storage: &Path) -> bool {
+        for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
+            let is_device = entry.file_type().is_ok_and(|it| it.is_block_device());
+            if is_device && self.find(&entry.path(), storage).is_some() {
+                return true;
+            }
+        }
+        false
     }
 
     fn find(&self, path: &Path, storage: &Path) -> Option<Place> {
@@ -299,6 +312,21 @@ mod tests {
         assert!(passes(&disk(0)));
         assert!(!passes(&disk(1)) && !passes("storage/link.raw"));
         assert!(!OWN.into_iter().any(passes));
+    }
+
+    #[test]
+    fn a_directory_above_or_among_the_cluster_files_overlaps_them() {
+        let dir = tempfile::tempdir().unwrap();
+        let root = dir.path();
+        let own = OwnFiles { data_dir: root.join("agent"), runtime_dir: root.join("run") };
+        let overlaps = |name: &str| own.overlaps(&root.join(name), &root.join("storage"));
+        OWN.iter().for_each(|name| create(&root.join(name)));
+        create(&root.join("storage/esxi/web.vmdk"));
+        symlink(root, root.join("storage/esxi/up")).unwrap();
+        for name in ["storage", "storage/esxi/up", "storage/logs/a", "controller/raft"] {
+            assert!(overlaps(name), "{name}");
+        }
+        assert!(!overlaps("storage/esxi"));
     }
 
     #[test]
