@@ -160,7 +160,6 @@ fn labels_and_the_reserve_are_kept_in_commands_and_snapshots() {
     assert_eq!(decode_state(encoding, &bytes).unwrap(), state);
 }
 
-/// The types crate still exposes this serde encoding of `VmSpec`, although replicated data no longer uses it.
 #[test]
 fn a_trunk_is_kept_in_the_encoding() {
     let nic: NicSpec = "bridge=br0,vlan=7,trunk=10+20-29".parse().unwrap();
@@ -169,6 +168,7 @@ fn a_trunk_is_kept_in_the_encoding() {
     assert_eq!(NicSpec::from_wire(wire).unwrap(), nic);
 }
 
+/// The types crate still exposes this serde encoding of `VmSpec`, although replicated data no longer uses it.
 #[test]
 fn vm_spec_without_newer_fields_keeps_its_postcard_bytes() {
     let mut spec = state_of(STATE_1).unwrap().vms.into_values().next().unwrap().spec.base;
