@@ -34,7 +34,7 @@ export const OPERATIONS: Record<string, string> = {
   'remove-ceph-disk': 'Remove a disk from Ceph',
   reboot: 'Reboot or reset a VM',
   upload: 'Upload',
-  import: 'Import from a URL',
+  import: 'Import',
   export: 'Export a VM',
   download: 'Download',
   validate: 'Live validation',

@@ -26,7 +26,7 @@ use crate::vms::sharing::check_unshared;
 
 /// The directory of a storage that holds the replicas of other sites' VMs.
 const REPLICAS: &str = "replicas";
-const COPY_INSTEAD: &str = "import it without --adopt";
+const COPY_INSTEAD: &str = "copy it instead of adopting it";
 
 /// Chooses the storage, and adds a blocker for each disk that cannot be adopted.
 pub fn plan(state: &State, request: &Request, findings: &Findings, reply: &mut v1::VmImportPlan) {

@@ -6,12 +6,14 @@ use bellwether_types::text::{excerpt, shell_word};
 use bellwether_types::vm::Trunk;
 
 use super::Request;
+use crate::scope::Scope;
 
 const BRIDGE_PREFIX: &str = "bridge:";
 
 /// Returns the NICs that have a place here. Each of the others gets a blocker.
 pub fn map(
     state: &State,
+    scope: &Scope,
     request: &Request,
     nics: &[v1::SourceNic],
     reply: &mut v1::VmImportPlan,
@@ -19,7 +21,7 @@ pub fn map(
     let mut mapped = Vec::new();
     for source in nics {
         let label = excerpt(&source.label);
-        let (nic, place) = match connect(state, request, source) {
+        let (mut nic, place) = match connect(state, request, source) {
             Ok(connected) => connected,
             Err(why) => {
                 reply.blockers.push(format!("NIC {label} {why}"));
@@ -37,6 +39,14 @@ pub fn map(
         }
         if nic.has_trunk() {
             phrase += &format!(", trunk {}", nic.trunk);
+        }
+        if source.may_spoof && scope.may_use_host_paths() {
+            nic.spoofing = "allow".into();
+            phrase += ", may send from other MAC addresses";
+        } else if source.may_spoof {
+            reply.differences.push(format!(
+                "NIC {label} may send only from its own MAC address; more needs the permission host.paths"
+            ));
         }
         reply.kept.push(phrase);
         mapped.push(nic);
@@ -63,7 +73,6 @@ fn connect(
         model: source.model.clone(),
         mbit_s: source.mbit_s,
         link: if source.is_down { "down" } else { "up" }.into(),
-        spoofing: if source.may_spoof { "allow" } else { "deny" }.into(),
         vlan: source.vlan,
         trunk: trunk.map(|trunk| trunk.to_string()).unwrap_or_default(),
         ..Default::default()

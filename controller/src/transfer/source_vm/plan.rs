@@ -142,12 +142,12 @@ fn draft(
     let source = &findings.vm;
     let spec = {
         let state = controller.state();
-        let nics = nics::map(&state, request, &source.nics, reply);
+        let nics = nics::map(&state, scope, request, &source.nics, reply);
         settings::spec(&state, &request.options, findings, nics, reply)?
     };
     let edit = settings::labels(source, reply);
     if reply.name.is_empty() {
-        return Err(Error::invalid("its name has no letter or digit; give it one with --name"));
+        return Err(Error::invalid("its name has no letter or digit; give it another name"));
     }
     let pool = request.options.pool.clone();
     let mut create = v1::CreateVmRequest { spec: Some(spec), pool, ..Default::default() };

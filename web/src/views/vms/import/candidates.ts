@@ -60,7 +60,8 @@ export function blockersOf(candidate: Candidate): Blocker[] {
   const blockers: Blocker[] = plan.blockers.map((message) => ({ message }));
   if (plan.method === 'upload') {
     blockers.push({
-      message: plan.why_upload || 'No node has found its disks.',
+      // The cluster's remedy, after the semicolon, names an option of `bell`.
+      message: plan.why_upload.replace(/; [^;]*--disk-dir.*/, '') || 'No node has found its disks.',
       remedy: 'The console uploads no disks. Correct the directory, or copy the disks to a place that a node can read.',
     });
   }
