@@ -28,7 +28,7 @@ enum Probe {
     RealKvm,
 }
 
-static PREREQUISITES: [Prerequisite; 11] = [
+static PREREQUISITES: [Prerequisite; 12] = [
     Prerequisite {
         name: "the right to mount",
         probe: Shell("unshare --mount mount -t tmpfs tmpfs /tmp"),

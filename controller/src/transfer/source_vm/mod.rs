@@ -83,6 +83,8 @@ pub async fn plan_vm_import(
 
 fn stored_form(request: v1::VmImportRequest) -> v1::ImportRequest {
     let v1::VmImportRequest { source, name, storage, vm, keep_running, detach } = request;
+    // Once it has created the VM, the task must also take the files from the source, under whichever leader.
+    let keep_running = keep_running || source.as_ref().is_some_and(|it| it.adopt && it.moves_files);
     v1::ImportRequest {
         kind: "vm".into(),
         source_vm: Some(source.unwrap_or_default()),

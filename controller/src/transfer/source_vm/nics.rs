@@ -28,7 +28,7 @@ pub fn map(
                 continue;
             }
         };
-        let mut phrase = format!("NIC {label}: {} on {place}", nic.model);
+        let mut phrase = format!("NIC {label}: on {place}");
         if !nic.mac.is_empty() {
             phrase += &format!(", MAC address {}", excerpt(&nic.mac));
         }
@@ -195,7 +195,7 @@ mod tests {
         let (network, trunk) = ("vmbr0".into(), "20-29,10".into());
         let source = v1::SourceNic { network, trunk, ..Default::default() };
         let mut reply = v1::VmImportPlan::default();
-        let nics = map(&State::default(), &request, &[source], &mut reply);
+        let nics = map(&State::default(), &Scope::unlimited(), &request, &[source], &mut reply);
         assert_eq!(nics[0].trunk, "10,20-29");
         assert!(reply.kept[0].ends_with(", trunk 10,20-29"), "{:?}", reply.kept);
     }

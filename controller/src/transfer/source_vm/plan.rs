@@ -142,6 +142,7 @@ fn draft(
     let source = &findings.vm;
     let spec = {
         let state = controller.state();
+        scope.check_storage(&state, &request.options.pool, &reply.storage)?;
         let nics = nics::map(&state, scope, request, &source.nics, reply);
         settings::spec(&state, &request.options, findings, nics, reply)?
     };

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bellwether_core::Vm;
 use bellwether_core::access::auth::Permission;
@@ -12,6 +13,7 @@ use bellwether_proto::v1;
 use bellwether_types::text::{excerpt, shorten};
 use prost::Message;
 use tokio::sync::Semaphore;
+use tokio::time::{Instant, sleep};
 
 use super::examine::{self, Findings};
 use super::plan::{self, ADOPT, Plan, UPLOAD};
@@ -32,6 +34,8 @@ use crate::vms::start::{create_once, created, start_created};
 const FILES: &str = "the source's files";
 /// More copies at once would only compete for the storage, and lengthen each VM's downtime.
 const COPIES_MAX: usize = 4;
+const RELEASE_WAIT_MAX: Duration = Duration::from_secs(600);
+const RELEASE_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 struct Copies(Semaphore);
 
@@ -62,7 +66,6 @@ pub async fn import(
     let create = Box::pin(create(controller, requester, task, request, upload));
     let done = create_once(task, create).await?;
     if moves_files {
-        failpoint::hold("import.created").await;
         release(task).await?;
     }
     if start { start_created(controller, &requester.scope, task, done).await } else { Ok(done) }
@@ -78,7 +81,7 @@ async fn create(
     let scope = &requester.scope;
     let stored = upload.map_or_else(|| request.encode_to_vec(), Message::encode_to_vec);
     let request = Request::check(controller, scope, request)?;
-    if upload.is_none() {
+    if upload.is_none() || !request.source.directories.is_empty() {
         scope.require(Permission::HostPaths, "", "reading disks on a node")?;
     }
     let findings = task.unless_cancelled(examine::examine(controller, &request)).await?;
@@ -87,7 +90,10 @@ async fn create(
         plan.check_before_start(controller, &findings).await;
     }
     refuse_blocked(&plan, &request, &findings, upload)?;
-    let files = v1::SourceReport { disks: findings.disks.clone(), ..Default::default() };
+    let mut files = v1::SourceReport::default();
+    for v1::FoundDisk { version, raw_path, .. } in findings.disks.clone() {
+        files.disks.push(v1::FoundDisk { version, raw_path, ..Default::default() });
+    }
     if task.once(FILES, files.clone()).await?.disks != files.disks {
         return Err(changed());
     }
@@ -261,19 +267,22 @@ fn disk_role(index: usize) -> String {
     format!("disk {index}")
 }
 
-/// Takes the adopted files away from the source.
+/// Takes the adopted files away from the source. It waits for a node or a storage that is briefly away.
 async fn release(task: &Task) -> Result<(), Error> {
+    let deadline = Instant::now() + RELEASE_WAIT_MAX;
     let files: v1::SourceReport = task.recall(FILES).unwrap_or_default();
     for (index, disk) in files.disks.iter().enumerate() {
         let Some(path) = NewVolumes::recall(task, &disk_role(index)) else { continue };
-        if let Err(error) = adopt::release(&task.controller, &disk.raw_path, &path).await {
-            let left = Vec::from_iter(files.disks[index..].iter().map(|it| it.raw_path.as_str()));
-            return Err(Error::refused(format!(
-                "the VM was created, but the source may still share its disks ({}); never start the source, and \
-                 remove `{}`, which is only a second name",
-                error.message().replace(';', ","),
-                left.join("`, `")
-            )));
+        while let Err(error) = adopt::release(&task.controller, &disk.raw_path, &path).await {
+            if Instant::now() >= deadline {
+                return Err(Error::refused(format!(
+                    "the VM was created, but its source may still have the same files ({}); never start the source, \
+                     and remove each of its disk files for which `stat` shows two links",
+                    error.message().replace(';', ",")
+                )));
+            }
+            task.progress.step("waiting to take the disks from the source");
+            sleep(RELEASE_RETRY_INTERVAL).await;
         }
     }
     Ok(())

@@ -52,6 +52,10 @@ pub fn spec(
             nic.model = devices.nic_model.to_string();
         }
     }
+    if !nics.is_empty() {
+        let models = Vec::from_iter(nics.iter().map(|nic| nic.model.as_str()));
+        reply.kept.push(format!("order of the NICs, as {}", models.join(", ")));
+    }
     let mut spec = v1::VmSpec {
         name: reply.name.clone(),
         vcpus,
@@ -107,6 +111,9 @@ fn hardware(
     if old.tpm && !devices.hardware.tpm {
         reply.differences.push("It loses its TPM".into());
     }
+    if old.hyperv && !devices.hardware.hyperv {
+        reply.differences.push("It gets no Hyper-V enlightenments".into());
+    }
     v1::Hardware { secure_boot, ..(&devices.hardware).into() }
 }
 
@@ -161,6 +168,9 @@ pub fn labels(source: &v1::SourceVm, reply: &mut v1::VmImportPlan) -> v1::EditVm
         if key.is_empty() || edit.set_tags.len() == PAIRS_MAX || edit.set_tags.contains_key(&key) {
             reply.differences.push(format!("The tag `{}` is left out", excerpt(old)));
             continue;
+        }
+        if words(value).len() > LINE_BYTES_MAX {
+            reply.differences.push(format!("The tag `{key}` is cut to {LINE_BYTES_MAX} bytes"));
         }
         if key == *old {
             kept.push(key.clone());

@@ -89,8 +89,20 @@ impl Planned {
         source.uploaded_bytes = upload.disks.iter().map(uploaded_bytes).collect();
         source.stored_bytes =
             upload.disks.iter().map(|it| it.stored_bytes).fold(0, u64::saturating_add);
+        let sector_sizes = Vec::from_iter(upload.disks.iter().map(|it| it.sector_bytes));
         self.upload = Some(upload);
         self.ask(cluster).await?;
+        // An upload is raw, so the cluster knows only the sector size that the description gives.
+        let described = self.plan.source.iter().flat_map(|vm| &vm.disks);
+        for (disk, sector_bytes) in described.zip(sector_sizes) {
+            if sector_bytes > disk.sector_bytes.max(512) {
+                self.plan.blockers.push(format!(
+                    "disk {} has sectors of {sector_bytes} bytes, which an upload does not keep; put it where a node \
+                     can read it",
+                    excerpt(&disk.label)
+                ));
+            }
+        }
         self.plan.why_upload = why_upload;
         Ok(())
     }
