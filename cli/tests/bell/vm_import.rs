@@ -63,6 +63,11 @@ fn a_directory_is_searched_in_natural_order_without_links_and_other_files() {
     expect(&ran, 0, "more than 4 levels deep");
     assert_eq!(column(&ran, "name"), json!(["db", "web-2", "web-10"]));
 
+    expect(&ran, 0, "link.xml`: it is not a regular file");
+
+    lab.file("vms/cut.xml", "<domain type='kvm'><name>cut");
+    expect(&lab.bell(&format!("vm import {directory}")), 1, "1 of 4 VMs is blocked");
+
     let empty = lab.base.path().join("empty");
     std::fs::create_dir(&empty).unwrap();
     expect(&lab.bell(&format!("vm import {}", empty.display())), 3, "no description");

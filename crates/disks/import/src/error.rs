@@ -28,6 +28,9 @@ pub enum Error {
     /// A file is invalid. `reason` is the rest of a sentence that begins with the file's name.
     #[error("`{}` {reason}", excerpt(file))]
     Invalid { file: String, reason: String },
+    /// A file has the extension of a VM's description, but is something else. `reason` is as for `Invalid`.
+    #[error("`{}` {reason}", excerpt(file))]
+    NotAVm { file: String, reason: String },
     #[error("`{}` is incomplete: it ends after {bytes} bytes", excerpt(file))]
     Incomplete { file: String, bytes: u64 },
     #[error(

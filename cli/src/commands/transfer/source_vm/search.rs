@@ -4,8 +4,8 @@ use std::fs::{DirEntry, File};
 use std::io::{self, ErrorKind, Read};
 use std::path::{Component, Path, PathBuf};
 
+use bellwether_import::Error;
 use bellwether_import::source_vm::{DESCRIPTION_BYTES_MAX, is_description, read_description};
-use bellwether_input::has_extension;
 use bellwether_types::text::{escape, excerpt, write_natural_key};
 
 use crate::commands::check_path;
@@ -87,6 +87,8 @@ impl Search<'_> {
                 self.visit(&path, depth + 1)?;
             } else if kind.is_file() && is_description(&path) {
                 self.consider(&path)?;
+            } else if is_description(&path) {
+                self.skip(&path, "it is not a regular file");
             }
         }
         Ok(())
@@ -120,12 +122,11 @@ impl Search<'_> {
         Ok(entries)
     }
 
-    /// Only VMs have a `.vmx`, so a broken one is kept, and blocks the import. Other programs use the other extensions
-    /// too.
+    /// Skips the files of other programs. A broken description is kept, and blocks the import.
     fn consider(&mut self, path: &Path) -> Result<(), Failure> {
         let description = read(path)?;
-        if !has_extension(path, "vmx")
-            && let Err(error) = read_description(description.file_name(), &description.bytes)
+        if let Err(error @ Error::NotAVm { .. }) =
+            read_description(description.file_name(), &description.bytes)
         {
             self.skip(path, &error.to_string());
             return Ok(());

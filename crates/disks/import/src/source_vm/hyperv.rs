@@ -20,6 +20,10 @@ const TEMPLATES: [&str; 2] = [WINDOWS_TEMPLATE, "MicrosoftUEFICertificateAuthori
 /// The dynamic MAC address of a NIC that has never run.
 const NO_MAC: &str = "000000000000";
 
+pub(super) fn resembles(text: &str) -> bool {
+    text.contains(inventory::FORMAT)
+}
+
 pub(super) fn read(file_name: &str, text: &str) -> Result<v1::SourceVm, Error> {
     let source = Inventory::parse(file_name, text)?;
     let mut vm = v1::SourceVm {

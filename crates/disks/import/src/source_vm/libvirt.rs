@@ -30,6 +30,20 @@ struct Reader<'a> {
     unknown: Vec<String>,
 }
 
+/// Whether the first element is a domain, or the text ends before it.
+pub(super) fn resembles(mut text: &str) -> bool {
+    while let Some((_, tag)) = text.split_once('<') {
+        if tag.starts_with("!--") {
+            text = tag.split_once("-->").unwrap_or_default().1;
+        } else if tag.starts_with(['?', '!']) {
+            text = tag;
+        } else {
+            return tag.split([' ', '\t', '\r', '\n', '/', '>']).next() == Some("domain");
+        }
+    }
+    true
+}
+
 pub(super) fn read(file_name: &str, xml: &str) -> Result<v1::SourceVm, Error> {
     const REMEDY: &str = "give the output of `virsh dumpxml --inactive NAME`";
     let options = ParsingOptions { allow_dtd: false, nodes_limit: NODES_MAX, ..Default::default() };
@@ -45,7 +59,7 @@ pub(super) fn read(file_name: &str, xml: &str) -> Result<v1::SourceVm, Error> {
     }
     if text(domain, "os/type") == Some("exe") {
         let reason = "describes a container, and only VMs can be imported; leave the file out";
-        return Err(Error::invalid(file_name, reason));
+        return Err(Error::NotAVm { file: file_name.into(), reason: reason.into() });
     }
     let vm = v1::SourceVm { product: "libvirt".into(), ..Default::default() };
     Reader { file_name, domain, guest: guest_of(domain), vm, unknown: Vec::new() }.read()

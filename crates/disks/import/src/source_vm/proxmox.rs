@@ -66,11 +66,16 @@ struct Reader<'a> {
     unknown: Vec<String>,
 }
 
+pub(super) fn resembles(text: &str) -> bool {
+    let mut settings = text.lines().filter_map(|line| line.split_once(':'));
+    settings.any(|(key, _)| TYPICAL_KEYS.contains(&key))
+}
+
 pub(super) fn read(file_name: &str, text: &str) -> Result<v1::SourceVm, Error> {
     let Config { mut settings, description, snapshots, pending } = Config::parse(file_name, text)?;
     if settings.get("rootfs").is_some() {
         let reason = "describes a container, and only VMs can be imported; give a file from /etc/pve/qemu-server";
-        return Err(Error::invalid(file_name, reason));
+        return Err(Error::NotAVm { file: file_name.into(), reason: reason.into() });
     }
     if TYPICAL_KEYS.iter().all(|key| settings.get(key).is_none()) {
         return Err(unrelated(file_name, "it has none of a VM's usual settings"));

@@ -6,7 +6,7 @@ use serde::Deserialize;
 
 use crate::Error;
 
-const FORMAT: &str = "bellwether-hyperv";
+pub(super) const FORMAT: &str = "bellwether-hyperv";
 /// It changes only if an older reader would misread the file.
 const VERSION: u32 = 1;
 
