@@ -156,13 +156,7 @@ fn add_nic(vm: &mut v1::SourceVm, label: String, source: &Nic, guest: Guest) {
         "Access" => nic.vlan = source.access_vlan.into(),
         "Trunk" => {
             nic.vlan = source.native_vlan.into();
-            match vlans::trunk(source.allowed_vlans.split(','), source.native_vlan) {
-                Some(trunk) => nic.trunk = trunk,
-                None => vm.blockers.push(format!(
-                    "{label} has the trunk `{}`, which is not supported; allow only VLANs from 1 to 4094",
-                    excerpt(&source.allowed_vlans)
-                )),
-            }
+            nic.trunk = vlans::trunk(vm, &label, source.allowed_vlans.split(','), source.native_vlan);
         }
         other => vm.blockers.push(format!(
             "{label} has the VLAN mode `{}`, which is not supported; give it an access or trunk VLAN",

@@ -96,6 +96,9 @@ impl Inventory {
         if !matches!(inventory.generation, 1 | 2) {
             return Err(invalid(format!("has the unknown generation {}", inventory.generation)));
         }
+        if inventory.processor_count == 0 || inventory.memory_startup_bytes < 1 << 20 {
+            return Err(invalid("has no vCPUs or no memory".into()));
+        }
         for device in &inventory.boot_order {
             if BootDevice::from_word(device).is_none() {
                 return Err(invalid(format!("has the unknown boot device `{}`", excerpt(device))));

@@ -105,6 +105,8 @@ fn other_json_is_an_error() {
     for (pointer, value, part) in [
         ("/format", json!("other"), "does not describe"),
         ("/version", json!(2), "version 2"),
+        ("/processor_count", json!(0), "no vCPUs"),
+        ("/memory_startup_bytes", json!(4096), "no memory"),
         ("/generation", json!(3), "generation 3"),
         ("/boot_order/0", json!("tape"), "boot device `tape`"),
         ("/disks", json!(null), "does not describe"),

@@ -135,7 +135,7 @@ impl Reader<'_> {
             ids.push(text);
         }
         nic.vlan = untagged.into();
-        nic.trunk = vlans::trunk(ids.into_iter(), untagged).unwrap_or_default();
+        nic.trunk = vlans::trunk(&mut self.vm, &nic.label, ids.into_iter(), untagged);
         Ok(())
     }
 }

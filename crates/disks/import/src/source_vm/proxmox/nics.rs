@@ -4,7 +4,7 @@ use bellwether_proto::v1;
 use bellwether_types::text::excerpt;
 
 use super::Reader;
-use super::config::Properties;
+use super::config::{Properties, words};
 use crate::Error;
 use crate::source_vm::common::{self, listed};
 use crate::source_vm::{kvm, vlans};
@@ -83,12 +83,12 @@ impl Reader<'_> {
             }
         }
         let vlan = options.take_parsed("tag", vlans::vlan)?.unwrap_or(0);
-        let trunk = options.take_parsed("trunks", |list| vlans::trunk(list.split(';'), vlan))?;
+        let tagged = words(options.take("trunks").unwrap_or_default());
         let nic = v1::SourceNic {
             mac: common::mac(&mut self.vm, &label, mac),
             network: options.take("bridge").unwrap_or_default().into(),
             vlan: vlan.into(),
-            trunk: trunk.unwrap_or_default(),
+            trunk: vlans::trunk(&mut self.vm, &label, tagged, vlan),
             model: self.guest.nic_model(model == "virtio").as_str().into(),
             is_down: options.take_flag("link_down") == Some(true),
             // Only the firewall filters source addresses.

@@ -178,10 +178,17 @@ fn other_and_damaged_files_are_errors() {
         ("", "usual settings"),
         ("cores: many", "`many` as `cores`"),
         ("cores: 1\nnet0: virtio,tag=4095", "`net0.tag`"),
-        ("cores: 1\nnet0: virtio,trunks=9-2", "`net0.trunks`"),
         ("cores: 1\nsata0: size=1G", "without a volume"),
     ] {
         let error = read("7.conf", text).unwrap_err().to_string();
         assert!(error.contains(part) && !error.contains("hunter2"), "{error}");
     }
+}
+
+#[test]
+fn a_trunk_that_no_nic_can_have_blocks() {
+    assert_says(&with("net1: virtio,trunks=9-2").blockers, "VLANs of net1 cannot be kept: `9-2`");
+    let list = Vec::from_iter((1..=17).map(|id| (2 * id).to_string())).join(";");
+    assert_says(&with(&format!("net1: virtio,trunks={list}")).blockers, "at most 16");
+    assert!(with(&format!("net1: virtio,tag=2,trunks={list}")).blockers.is_empty());
 }
