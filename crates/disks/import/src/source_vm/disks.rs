@@ -5,6 +5,7 @@
 //! ```
 
 mod lookup;
+mod vmware;
 mod watch;
 
 use std::fmt::Write;
@@ -23,6 +24,7 @@ use crate::{Companions, Error, Format, Image, Job, for_each_extent};
 
 /// The open disks of a VM. While this exists, QEMU cannot open them for writing, if their file system has locks.
 pub struct SourceDisks {
+    vm_name: String,
     disks: Vec<Disk>,
 }
 
@@ -56,13 +58,14 @@ impl SourceDisks {
         }
         let mut disks: Vec<Disk> = Vec::new();
         for (described, top) in vm.disks.iter().zip(tops) {
+            vmware::check_stopped(&top.path(), &vm.name)?;
             let disk = Disk::open(job, described, top, &mut lookup)?;
             for earlier in &disks {
                 disk.refuse_shared_file(earlier)?;
             }
             disks.push(disk);
         }
-        Ok(Self { disks })
+        Ok(Self { vm_name: vm.name.clone(), disks })
     }
 
     /// The disks, in the order of the description.
@@ -87,6 +90,7 @@ impl SourceDisks {
             for file in &disk.files {
                 file.check_unchanged()?;
             }
+            vmware::check_stopped(&disk.top.path(), &self.vm_name)?;
         }
         outcome
     }

@@ -5,9 +5,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
 
-use bellwether_broker::fs::{self, Entry, Kind, Stat};
+use bellwether_broker::fs::{self, Kind, Stat};
 use bellwether_claim::DiskLock;
-use bellwether_input::has_extension;
 
 use crate::job::length;
 use crate::{Error, Image};
@@ -77,9 +76,6 @@ impl Watched {
             let sign = format!("another program has locked `{}` for writing", path.display());
             return Err(Error::SourceRuns { sign, remedy: SHUT_DOWN });
         }
-        if self.is_top && has_extension(&path, "vmdk") {
-            check_no_vmware_files(fs::parent(&path))?;
-        }
         Ok(())
     }
 }
@@ -96,24 +92,4 @@ fn version(stat: &Stat) -> String {
 fn changed(path: &Path) -> Error {
     let sign = format!("`{}` has changed during the import", path.display());
     Error::SourceRuns { sign, remedy: SHUT_DOWN }
-}
-
-fn check_no_vmware_files(directory: &Path) -> Result<(), Error> {
-    let entries = fs::read_dir(directory)
-        .map_err(|source| Error::Open { path: directory.to_owned(), source })?;
-    let Some(entry) = entries.iter().find(|entry| shows_running_vmware(entry)) else {
-        return Ok(());
-    };
-    Err(Error::SourceRuns {
-        sign: format!("`{}` exists", directory.join(&entry.name).display()),
-        remedy: "shut the VM down, and close it in VMware; if it is off and this was left by a crash or a copy, remove it",
-    })
-}
-
-/// Workstation locks with `NAME.lck` directories. ESXi has a swap file, and on NFS it locks with `.lck-ID` files.
-fn shows_running_vmware(entry: &Entry) -> bool {
-    let name = Path::new(&entry.name);
-    (entry.is_dir && has_extension(name, "lck"))
-        || has_extension(name, "vswp")
-        || entry.name.as_encoded_bytes().starts_with(b".lck-")
 }

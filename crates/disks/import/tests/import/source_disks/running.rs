@@ -119,3 +119,24 @@ fn a_read_fails_if_a_file_changes_meanwhile() {
         assert_runs(read, "base` has changed during the import");
     }
 }
+
+#[test]
+fn the_vmware_files_of_another_vm_block_only_if_their_owner_is_unknown() {
+    let bench = Bench::new();
+    bench.sh("qemu-img convert -O vmdk disk.raw web.vmdk
+        for vm in web db; do
+            printf 'memSize=4\\nide0:0.present=1\\nide0:0.fileName=%s.vmdk' $vm > $vm.vmx
+        done
+        mkdir db.vmx.lck db.vmdk.lck; touch db-1a.vswp vmx-db-2b-1.vswp");
+    bench.open("web.vmdk").unwrap();
+    for (name, sign) in [
+        ("web.vmx.lck", "exists;"),
+        ("vmx-web-2b-1.vswp", "exists;"),
+        ("gone-1a.vswp", "nothing shows which VM"),
+        (".lck-3f00", "nothing shows which VM"),
+    ] {
+        bench.sh(&format!("mkdir {name}"));
+        assert_runs(bench.open("web.vmdk"), sign);
+        bench.sh(&format!("rmdir {name}"));
+    }
+}
