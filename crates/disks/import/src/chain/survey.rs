@@ -15,6 +15,7 @@ use super::{
 use crate::job::length;
 use crate::{BYTES_MAX, Error, Format, Job};
 
+const EXTENT: &str = "extent";
 const HAS_DELTAS: &str = "has snapshot deltas";
 
 /// An image's reference to another file.
@@ -26,6 +27,14 @@ pub(crate) struct Reference<'a> {
     pub names: &'a [&'a [u8]],
     /// Whether the file holds a part of the top image, which its VM writes.
     pub is_top: bool,
+}
+
+impl Reference<'_> {
+    /// Whether the file can only be in the image's directory. Nothing in an extent shows whose it is, and the extents of
+    /// different VMs often have the same name.
+    pub fn is_beside(&self) -> bool {
+        self.role == EXTENT && !self.names.concat().iter().any(|byte| matches!(byte, b'/' | b'\\'))
+    }
 }
 
 type Find<'a> = dyn FnMut(&Reference<'_>) -> Result<Arc<Image>, Error> + 'a;
@@ -132,7 +141,7 @@ impl<'a> Survey<'a> {
         };
         complete::check(self.job, image, Format::Qcow2, data.as_deref())?;
         // A preallocated file may end within the disk's last cluster, which only `qemu-img` accepts.
-        native = native.filter(|native| native.stretch(native.bytes() - 1).is_ok());
+        native = native.filter(|native| native.stretch(native.bytes().saturating_sub(1)).is_ok());
         let mut layer = Layer::new(Format::Qcow2, big_endian(&image.read(24, 8)?));
         if let Some(Backing { name, format }) = &names.backing {
             let role = "backing file";
@@ -175,7 +184,7 @@ impl<'a> Survey<'a> {
         let is_flat = descriptor.is_flat();
         let mut joined = Joined::default();
         for extent in &descriptor.extents {
-            let file = self.part(image, "extent", &extent.name)?;
+            let file = self.part(image, EXTENT, &extent.name)?;
             extent.check(self.job, &file)?;
             if !is_flat {
                 continue;

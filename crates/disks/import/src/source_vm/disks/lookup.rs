@@ -57,6 +57,14 @@ impl Lookup {
                 return Ok(image);
             }
         }
+        let name = String::from_utf8_lossy(reference.names.first().copied().unwrap_or_default());
+        if reference.is_beside() {
+            return Err(reference.from.invalid(format!(
+                "needs the {} `{}`, which is not a file in its directory; copy it there",
+                reference.role,
+                excerpt(&name)
+            )));
+        }
         // The longest name tells most about the file's place.
         let mut names = reference.names.to_vec();
         names.sort_by_key(|name| std::cmp::Reverse(components(name).len()));
@@ -65,7 +73,6 @@ impl Lookup {
                 return Ok(image);
             }
         }
-        let name = String::from_utf8_lossy(reference.names.first().copied().unwrap_or_default());
         Err(reference.from.invalid(format!(
             "needs the {} `{}`, which is not below {}; add its directory with --disk-dir",
             reference.role,

@@ -68,7 +68,7 @@ fn no_name_leads_outside_the_directories_or_to_a_special_file() {
             format!("printf '# Disk DescriptorFile\\nRW 8 FLAT \"{name}\" 0\\n' > in/x"),
         ] {
             bench.sh(&make);
-            assert_refused(bench.open_below(&["x"], &["in"]), "add its directory with --disk-dir");
+            assert_refused(bench.open_below(&["x"], &["in"]), "`x` needs the");
         }
     }
 }
@@ -92,4 +92,12 @@ fn a_name_in_an_image_is_first_relative_to_that_image() {
         assert!(streamed(&bench.open_below(&["200/x"], directories).unwrap()) == bench.disk);
     }
     assert!(streamed(&bench.open_below(&["200/moved"], &["a", "a/100"]).unwrap()) == bench.disk);
+}
+
+#[test]
+fn a_missing_extent_is_not_replaced_by_that_of_another_vm() {
+    let bench = Bench::new();
+    bench.sh("mkdir a b; qemu-img create -f vmdk -o subformat=monolithicFlat a/x.vmdk 1M
+        mv a/x-flat.vmdk b");
+    assert_refused(bench.open_below(&["x.vmdk"], &["a", "b"]), "not a file in its directory");
 }
