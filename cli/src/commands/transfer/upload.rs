@@ -107,11 +107,13 @@ impl<'a> Destination<'a> {
         Self { product: Product::Vm(Box::new(options)), identity, ..file }
     }
 
-    /// For the disks of another product's VM, which `request` describes.
+    /// For the disks of another product's VM, which `request` describes. Nothing shows whether a block device has
+    /// changed, so a later command does not resume its upload.
     pub fn for_source_vm(
         cluster: &'a Cluster,
         request: v1::VmImportRequest,
         disks: &[v1::FoundDisk],
+        has_block_device: bool,
     ) -> Self {
         let options = request.vm.unwrap_or_default();
         let source = request.source.unwrap_or_default();
@@ -124,7 +126,7 @@ impl<'a> Destination<'a> {
             storage: Some(request.storage).filter(|it| !it.is_empty()),
             source: source.file_name.clone(),
             source_vm: Some(source),
-            identity,
+            identity: if has_block_device { rand::random() } else { identity },
         }
     }
 

@@ -158,7 +158,8 @@ async fn send_disks(
     }
     let name = request.name.clone();
     let bytes = upload.disks.iter().map(uploaded_bytes).fold(0, u64::saturating_add);
-    let destination = Destination::for_source_vm(cluster, request, &upload.disks);
+    let destination =
+        Destination::for_source_vm(cluster, request, &upload.disks, upload.has_block_device);
     Ok(destination.upload(local, &name, disks, bytes).await?.task)
 }
 

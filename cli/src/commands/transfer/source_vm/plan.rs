@@ -18,6 +18,7 @@ use crate::commands::work::Local;
 use crate::exit::{Exit, Failure, Subject};
 
 const OTHER_FILES: &str = "the node has other files than this machine at the paths of the disks";
+const ON_DEVICE: &str = "a disk is on a block device of this machine";
 
 pub struct Planned {
     /// The absolute path of the description.
@@ -33,6 +34,8 @@ pub struct Upload {
     pub lookup: Lookup,
     /// The disks as they were when the VM was planned.
     pub disks: Vec<v1::FoundDisk>,
+    pub has_block_device: bool,
+    warnings: Vec<String>,
 }
 
 /// How this machine finds a VM's disks. They stay closed between the plan and the upload, so that many VMs need no
@@ -46,6 +49,16 @@ pub struct Lookup {
 impl Lookup {
     pub fn open(&self, job: &Job) -> Result<SourceDisks, Error> {
         SourceDisks::open(job, &self.vm, &self.directories)
+    }
+
+    fn into_upload(self, job: &Job) -> Result<Upload, Error> {
+        let disks = self.open(job)?;
+        Ok(Upload {
+            lookup: self,
+            disks: disks.found(),
+            has_block_device: disks.has_block_device(),
+            warnings: disks.warnings(),
+        })
     }
 }
 
@@ -71,7 +84,7 @@ impl Planned {
             Err(failure)
                 if matches!(failure.exit, Exit::Refused | Exit::NotFound | Exit::Conflict) =>
             {
-                self.plan.blockers.push(with_remedy(failure.message, failure.remedy));
+                self.block(with_remedy(failure.message, failure.remedy));
             }
             Err(failure) => return Err(failure),
         }
@@ -81,6 +94,8 @@ impl Planned {
     async fn plan_upload(&mut self, cluster: &Cluster, upload: Upload) -> Result<(), Failure> {
         let why_upload = if self.plan.method == "upload" {
             self.plan.why_upload.clone()
+        } else if upload.has_block_device {
+            ON_DEVICE.to_owned()
         } else {
             OTHER_FILES.to_owned()
         };
@@ -90,8 +105,9 @@ impl Planned {
         source.stored_bytes =
             upload.disks.iter().map(|it| it.stored_bytes).fold(0, u64::saturating_add);
         let sector_sizes = Vec::from_iter(upload.disks.iter().map(|it| it.sector_bytes));
-        self.upload = Some(upload);
         self.ask(cluster).await?;
+        self.plan.warnings.extend_from_slice(&upload.warnings);
+        self.upload = Some(upload);
         // An upload is raw, so the cluster knows only the sector size that the description gives.
         let described = self.plan.source.iter().flat_map(|vm| &vm.disks);
         for (disk, sector_bytes) in described.zip(sector_sizes) {
@@ -161,7 +177,7 @@ pub async fn plan(
     };
     planned.ask(cluster).await?;
     let needs_upload = planned.plan.method == "upload";
-    match find_locally(session, lookup.clone()).await? {
+    match find_locally(session, lookup).await? {
         Err(error @ Error::SourceRuns { .. }) => planned.block(sentence(&error)),
         _ if needs_upload && adopts => planned.block(format!(
             "its disks cannot be adopted: {}; put them on a storage of the cluster, or omit --adopt",
@@ -175,11 +191,13 @@ pub async fn plan(
         Err(error) if needs_upload => planned.block(sentence(&error)),
         // The node's view is the one that counts.
         Err(_) => {}
-        Ok(disks) if !needs_upload && !differ(&planned.plan.disks, &disks) => {}
+        // A node may have another device of the same name and size.
+        Ok(upload) if upload.has_block_device && !adopts => planned.plan_upload(cluster, upload).await?,
+        Ok(upload) if !needs_upload && !differ(&planned.plan.disks, &upload.disks) => {}
         Ok(_) if adopts => planned.block(format!(
             "{OTHER_FILES}; check that the source is off, and run the command on a node or omit --adopt"
         )),
-        Ok(disks) => planned.plan_upload(cluster, Upload { lookup, disks }).await?,
+        Ok(upload) => planned.plan_upload(cluster, upload).await?,
     }
     Ok(planned)
 }
@@ -187,9 +205,9 @@ pub async fn plan(
 async fn find_locally(
     session: &Session<'_>,
     lookup: Lookup,
-) -> Result<Result<Vec<v1::FoundDisk>, Error>, Failure> {
+) -> Result<Result<Upload, Error>, Failure> {
     let mut local = Local::without_signals(session, "look for the disks".into())?;
-    local.run(move |job| Ok(lookup.open(job).map(|disks| disks.found()))).await
+    local.run(move |job| Ok(lookup.into_upload(job))).await
 }
 
 /// Whether a disk that both lists have has two versions.

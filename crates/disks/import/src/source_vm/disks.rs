@@ -73,6 +73,24 @@ impl SourceDisks {
         self.disks.iter().map(Disk::found).collect()
     }
 
+    /// Whether a disk is on a block device. Its `version` then shows neither writes nor which device it is.
+    pub fn has_block_device(&self) -> bool {
+        self.disks.iter().any(Disk::has_block_device)
+    }
+
+    /// Sentences for `SourceVm.warnings`.
+    pub fn warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        for disk in self.disks.iter().filter(|disk| disk.has_block_device()) {
+            warnings.push(format!(
+                "{} is on a block device, where writes during the import go unnoticed; make sure that the VM is off \
+                 on every host",
+                excerpt(&disk.label)
+            ));
+        }
+        warnings
+    }
+
     /// Reads a disk as [`for_each_extent`] does. After the last extent, fails with [`Error::SourceRuns`] if one of its
     /// files has changed since it was opened.
     pub fn read(
@@ -136,6 +154,10 @@ impl Disk {
             }
         }
         Ok(())
+    }
+
+    fn has_block_device(&self) -> bool {
+        self.files.iter().any(Watched::is_block_device)
     }
 
     fn found(&self) -> v1::FoundDisk {

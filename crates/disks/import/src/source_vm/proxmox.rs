@@ -152,6 +152,11 @@ impl Reader<'_> {
             "the file does not show whether HA would start the source again; check `ha-manager status`"
                 .into(),
         );
+        // Its build of QEMU has image locking off by default.
+        self.vm.warnings.push(
+            "Proxmox VE does not lock its disks, so a running source may go unnoticed; check `qm status ID`"
+                .into(),
+        );
         if let Some(architecture) = self.settings.take("arch") {
             kvm::check_architecture(&mut self.vm, architecture);
         }

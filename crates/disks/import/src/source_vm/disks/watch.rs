@@ -46,6 +46,10 @@ impl Watched {
         identity(&self.stat) == identity(&other.stat)
     }
 
+    pub fn is_block_device(&self) -> bool {
+        !self.stat.is_file()
+    }
+
     pub fn stored_bytes(&self) -> u64 {
         if self.stat.is_file() { self.stat.allocated_bytes } else { self.bytes }
     }
