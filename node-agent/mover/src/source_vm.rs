@@ -34,7 +34,7 @@ fn directories(source: &v1::ImportSource) -> Vec<PathBuf> {
 }
 
 fn examine(source: &v1::ImportSource, skipped: &[String], link: &Link) -> Result<v1::SourceReport> {
-    let vm = read_description(&source.file_name, &source.description)?;
+    let mut vm = read_description(&source.file_name, &source.description)?;
     let mut report = v1::SourceReport::default();
     if !source.directories.is_empty() {
         let own_link = link.clone();
@@ -44,7 +44,10 @@ fn examine(source: &v1::ImportSource, skipped: &[String], link: &Link) -> Result
             Err(_) => ControlFlow::Break(()),
         });
         match SourceDisks::open(&work, &vm, &directories(source)) {
-            Ok(disks) => report.disks = disks.found(),
+            Ok(disks) => {
+                report.disks = disks.found();
+                vm.warnings.extend(disks.warnings());
+            }
             Err(error @ Error::Cancelled) => return Err(error.into()),
             Err(error @ Error::DiskNotFound { .. }) => report.not_found = with_remedy(&error),
             Err(error) => report.refusal = with_remedy(&error),

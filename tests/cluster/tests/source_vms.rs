@@ -156,8 +156,8 @@ async fn an_adoption_never_loses_the_only_copy() -> Result<()> {
 
     let outside = site.cluster.root().join("pve");
     proxmox_vm(&outside, "")?;
-    let answer = site.refused(&format!("vm import {} --adopt --yes", outside.display()), "qcow2");
-    let answer = answer.await?;
+    let line = format!("vm import {} --adopt --yes", outside.display());
+    let answer = site.refused(&line, "qcow2").await?;
     ensure!(format!("{answer:?}").contains("not on storage default"), "{answer:?}");
     site.create_with("owner", std::slice::from_ref(&flat)).await?;
     site.refused(&adopt, "vm owner").await?;
