@@ -1,1 +1,0 @@
-export{j as Create}from"./app-BbDFZW1c.js";

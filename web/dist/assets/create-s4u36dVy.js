@@ -1,0 +1,1 @@
+export{j as Create}from"./app-B7xkNDC1.js";

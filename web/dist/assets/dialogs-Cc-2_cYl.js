@@ -1,1 +1,0 @@
-export{n as CreateNetwork}from"./dialogs-Dcj8l6K1.js";
