@@ -1,7 +1,7 @@
 // The step of `console.test.ts` about the wizard that imports VMs of other products.
 
 import assert from 'node:assert/strict';
-import { mkdir, rm, writeFile } from 'node:fs/promises';
+import { mkdir, readFile, rm, writeFile } from 'node:fs/promises';
 import { join } from 'node:path';
 import type { Page } from 'playwright-core';
 import { button, dialog, field, inaccessible, rest, step, submit, unreadable, visit } from './browser.js';
@@ -9,30 +9,28 @@ import { bell } from './cluster.js';
 import { ask, option } from './daily.js';
 
 const VM = 'moved-in';
-const MAC = 'bc:24:11:5e:00:01';
 const MARKUP = '<b>bold';
 
-/** The configuration of a Proxmox VE guest with one disk and one NIC. */
-function configuration(id: number, name: string, mac: string): string {
+/** The configuration of a Proxmox VE guest with one disk. */
+function configuration(id: number, name: string): string {
   const lines = [
     'boot: order=virtio0',
     'cores: 1',
     'memory: 64',
     `name: ${name}`,
-    `net0: virtio=${mac.toUpperCase()},bridge=vmbr7,tag=30`,
     'ostype: l26',
     `virtio0: local:${id}/vm-${id}-disk-0.raw,size=1M`,
   ];
   return `${lines.join('\n')}\n`;
 }
 
-/** Writes two VMs, of which the second lacks its disk. Returns the paths of their descriptions. */
+/** Writes two VMs, of which the second lacks its disk, and has a NIC. Returns the paths of their descriptions. */
 async function writeSource(directory: string): Promise<string[]> {
   const [whole, broken] = [join(directory, '701.conf'), join(directory, `702${MARKUP}.conf`)];
   await mkdir(join(directory, 'images/701'), { recursive: true });
   await writeFile(join(directory, 'images/701/vm-701-disk-0.raw'), Buffer.alloc(1 << 20, 7));
-  await writeFile(whole, configuration(701, 'old-name', MAC));
-  await writeFile(broken, configuration(702, 'old-name', 'bc:24:11:5e:00:02'));
+  await writeFile(whole, configuration(701, 'old-name'));
+  await writeFile(broken, `${configuration(702, 'old-name')}net0: virtio=BC:24:11:5E:00:02,bridge=vmbr7,tag=30\n`);
   return [whole, broken];
 }
 
@@ -52,6 +50,7 @@ async function chooseSource(page: Page, files: string[], directory: string): Pro
 
 async function review(page: Page): Promise<void> {
   const table = page.getByRole('table', { name: 'VMs to import' });
+  await table.getByText('has no bridge').waitFor();
   await table.getByText('copy the disks to a place that a node can read').waitFor();
   assert(await field(table, `Select 702${MARKUP}.conf`).isDisabled());
   assert.equal(await table.locator('b').count(), 0);
@@ -60,6 +59,8 @@ async function review(page: Page): Promise<void> {
 
   await field(table, 'Name for 701.conf').fill(VM);
   await duplicates.first().waitFor({ state: 'detached' });
+  assert(await button(dialog(page), 'Import 1 VM').isDisabled());
+  await field(page, 'They are all off').check();
   await button(dialog(page), 'Import 1 VM').and(page.locator(':enabled')).waitFor();
   const row = table.getByRole('row').filter({ has: field(page, 'Name for 701.conf') });
   assert.match(await row.innerText(), /Ready\s+Proxmox VE\s+Copy\s+1 MiB/);
@@ -86,11 +87,8 @@ export function importFromProxmox(page: Page): void {
     const { outcome, error } = await rest<{ outcome: string; error: string }>(page, 'GET', `/tasks/${task}/wait`);
     assert.equal(outcome, 'done', error);
     await page.locator('main').getByRole('link', { name: VM, exact: true }).waitFor();
-    const { spec } = await rest<{ spec: { nics: { mac: string; bridge: string }[] } }>(page, 'GET', `/vms/${VM}`);
-    assert.deepEqual(
-      spec.nics.map((it) => [it.mac.toLowerCase(), it.bridge]),
-      [[MAC, 'br-moved']],
-    );
+    const { spec } = await rest<{ spec: { disks: { path: string }[] } }>(page, 'GET', `/vms/${VM}`);
+    assert.deepEqual(await readFile(spec.disks[0]?.path ?? ''), Buffer.alloc(1 << 20, 7));
 
     await bell('vm', 'delete', VM, '--delete-disks', '--yes');
     await rm(directory, { recursive: true });

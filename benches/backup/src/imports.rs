@@ -52,7 +52,7 @@ fn describe(directory: &Path, number: usize, format: &str) -> Result<PathBuf> {
 async fn import(site: &Site, directory: &Path, options: &str) -> Result<f64> {
     disk::evict(directory)?;
     let started = Instant::now();
-    site.bell(&format!("vm import {} {options}", directory.display())).await?;
+    site.bell(&format!("vm import {} --yes {options}", directory.display())).await?;
     Ok(started.elapsed().as_secs_f64())
 }
 
@@ -68,7 +68,7 @@ async fn adoption(site: &Site, report: &mut Report) -> Result<()> {
             let path = describe(&directory, 100, "raw")?;
             disk::fill(&path, SMALL_MIB)?;
             File::options().write(true).open(path)?.set_len(gib << 30)?;
-            times.push(import(site, &directory, "--adopt --yes").await?);
+            times.push(import(site, &directory, "--adopt").await?);
             delete(site, 100).await?;
         }
     }

@@ -122,7 +122,7 @@ pub struct DescriptionArgs {
     /// reflinks, the files are moved, and the source VM can no longer start
     #[arg(long)]
     pub adopt: bool,
-    /// With --adopt, move files without asking for confirmation
+    /// Do not ask whether the sources are off where nothing shows that, or whether --adopt may move files
     #[arg(short, long)]
     pub yes: bool,
 }

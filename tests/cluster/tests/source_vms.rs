@@ -83,7 +83,7 @@ async fn cancel_newest_task(site: &Site) -> Result<()> {
 async fn a_vm_is_copied_or_uploaded_with_its_settings() -> Result<()> {
     let mut site = Site::without_repository(Options::patient(1)).await?;
     let directory = site.cluster.root().join("pve");
-    let import = format!("vm import {}", directory.display());
+    let import = format!("vm import {} --yes", directory.display());
 
     proxmox_vm(&directory, "net0: virtio=BC:24:11:00:00:01,bridge=vmbr0\n")?;
     site.refused(&format!("{import} --dry-run"), "--map-network vmbr0=network").await?;
@@ -105,7 +105,7 @@ async fn a_vm_is_copied_or_uploaded_with_its_settings() -> Result<()> {
     // No node looks into a directory that holds the cluster's own files, so `bell` uploads these disks.
     let root = site.cluster.root();
     proxmox_vm(root, "")?;
-    let upload = format!("vm import {}/100.conf --name uploaded", root.display());
+    let upload = format!("vm import {}/100.conf --yes --name uploaded", root.display());
     let plan = site.bell(&format!("{upload} --dry-run")).await?.to_string();
     ensure!(plan.contains("\"upload\""), "{plan}");
     site.bell(&upload).await?;
@@ -116,7 +116,7 @@ async fn a_vm_is_copied_or_uploaded_with_its_settings() -> Result<()> {
 }
 
 async fn a_source_that_changes_or_runs_is_refused(site: &Site, directory: &Path) -> Result<()> {
-    let import = format!("vm import {}", directory.display());
+    let import = format!("vm import {} --yes", directory.display());
     let raw = directory.join("images/100/vm-100-disk-1.raw");
     let hold = site.cluster.failpoints()?.hold("mover-importing")?;
     let running = reach(&hold, site.spawn(&import)).await?;

@@ -13,7 +13,7 @@ import {
   type Plan,
 } from '../../src/views/vms/import/candidates';
 import { networksOf, preselect, sourceNetworks } from '../../src/views/vms/import/networks';
-import { checkSource, NO_SOURCE, type Source } from '../../src/views/vms/import/source';
+import { checkSource, directoriesFor, NO_SOURCE, type Source } from '../../src/views/vms/import/source';
 
 const file = (name: string, size = 1) => ({ name, size }) as File;
 
@@ -122,4 +122,10 @@ void test('names and the selection outlast a change of the source for the same f
 void test('the size is that of all disks, and unknown if no node finds them', () => {
   assert.equal(diskBytes(planned({ disks: [{ bytes: 3 }, { bytes: 4 }] })), 7);
   assert.equal(diskBytes(planned({ method: 'upload' })), undefined);
+});
+
+test("a .vmx also has its disks looked for in the VM's own directory", () => {
+  assert.deepEqual(directoriesFor('Web 1.VMX', ['/a/']), ['/a/', '/a/Web 1']);
+  assert.deepEqual(directoriesFor('100.conf', ['/a']), ['/a']);
+  assert.deepEqual(directoriesFor('...vmx', ['/a']), ['/a']);
 });

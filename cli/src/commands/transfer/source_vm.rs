@@ -67,6 +67,7 @@ pub async fn import(
             session.output.warning(&format!("{}: {warning}", vm.label()));
         }
     }
+    confirm_stopped(session, args.descriptions.yes, &vms)?;
     confirm_moves(session, args.descriptions.yes, &mut vms)?;
     execute::import_all(session, &cluster, &vms).await
 }
@@ -172,6 +173,25 @@ fn refuse_blocked(vms: &[Planned]) -> Result<(), Failure> {
         }
     }
     Err(failure)
+}
+
+/// Asks once for all VMs whose files cannot show that they run: Proxmox VE takes no locks, and nothing shows another
+/// host's writes to a block device.
+fn confirm_stopped(session: &Session<'_>, yes: bool, vms: &[Planned]) -> Result<(), Failure> {
+    let mut names = Vec::new();
+    for vm in vms {
+        let is_proxmox = vm.plan.source.as_ref().is_some_and(|it| it.product == "proxmox");
+        if is_proxmox || vm.upload.as_ref().is_some_and(|it| it.has_block_device) {
+            names.push(vm.label());
+        }
+    }
+    if names.is_empty() {
+        return Ok(());
+    }
+    session
+        .output
+        .warning(&format!("Nothing shows whether these source VMs are off: {}", names.join(", ")));
+    session.confirm(yes, "vm import", "Are they all off?", "check each one in its product first")
 }
 
 /// Asks once for all VMs whose adoption takes the files from the source, and then allows it for those.

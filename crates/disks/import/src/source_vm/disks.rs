@@ -4,6 +4,7 @@
 //! lookup (name -> file) -> watch (lock; does the source run?) -> chain::Survey (the names in the file) -> lookup ...
 //! ```
 
+mod checkpoints;
 mod lookup;
 mod vmware;
 mod watch;
@@ -60,6 +61,7 @@ impl SourceDisks {
         for (described, top) in vm.disks.iter().zip(tops) {
             vmware::check_stopped(&top.path(), &vm.name)?;
             let disk = Disk::open(job, described, top, &mut lookup)?;
+            checkpoints::check_newest(&disk.files)?;
             for earlier in &disks {
                 disk.refuse_shared_file(earlier)?;
             }

@@ -8,7 +8,7 @@ import { toHex } from '../../../format';
 import { forEachNamed } from '../bulk';
 import { targetName, type Candidate } from './candidates';
 import { networksOf, UNNAMED, type Mapping } from './networks';
-import type { Source } from './source';
+import { directoriesFor, type Source } from './source';
 
 /** Each plan runs a data mover on a node. */
 const PLANS_AT_ONCE = 2;
@@ -24,7 +24,8 @@ export interface Settings {
 /** The file is sent as it is, because only the cluster knows the encodings of each product. */
 async function requestFor(candidate: Candidate, { source, mapping }: Settings) {
   const { file, name } = candidate;
-  const { directories, adopt, storage, pool, start } = source;
+  const { adopt, storage, pool, start } = source;
+  const directories = directoriesFor(file.name, source.directories);
   const contents = await file.arrayBuffer().catch(() => {
     throw new ApiError('invalid_argument', 'Its file has changed, or cannot be read.', 'Choose the files again.');
   });

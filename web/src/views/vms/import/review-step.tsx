@@ -32,11 +32,15 @@ interface Props {
 export function ReviewStep({ settings, candidates, update, onBack }: Props) {
   // The confirmation covers only the VMs that it named.
   const [confirmed, setConfirmed] = useState<number[]>([]);
+  const [areOff, setAreOff] = useState(false);
   useNewPlans(candidates, settings, update);
   const selected = candidates.filter(isSelected);
   const clashes = [...sharedNames(selected)];
   const moving = selected.filter((it) => it.plan?.needs_confirmation);
   const isConfirmed = moving.every((it) => confirmed.includes(it.id));
+  // Proxmox VE takes no locks, so its files do not show whether a VM runs.
+  const unproven = selected.filter((it) => it.plan?.source?.product === 'proxmox');
+  const isSafe = isConfirmed && (areOff || unproven.length === 0);
   const blocked = candidates.filter(isBlocked).length;
   const total = selected.reduce((sum, it) => sum + (diskBytes(it) ?? 0), 0);
   const change = (ids: number[], edit: Partial<Candidate>) =>
@@ -47,7 +51,7 @@ export function ReviewStep({ settings, candidates, update, onBack }: Props) {
       title="Import VMs: review (3 of 3)"
       action={`Import ${plural(selected.length, 'VM')}`}
       danger={moving.length > 0}
-      disabled={selected.length === 0 || clashes.length > 0 || !isConfirmed || candidates.some(isOutdated)}
+      disabled={selected.length === 0 || clashes.length > 0 || !isSafe || candidates.some(isOutdated)}
       onBack={onBack}
       onSubmit={() => startImports(selected, settings, isConfirmed ? moving : [])}
     >
@@ -59,6 +63,12 @@ export function ReviewStep({ settings, candidates, update, onBack }: Props) {
       {clashes.length > 0 && (
         <Notice tone="error" title="Selected VMs have the same name">
           <span>Rename them, or select only one of each: {someOf(clashes)}</span>
+        </Notice>
+      )}
+      {unproven.length > 0 && (
+        <Notice tone="warn" title="Nothing shows whether these VMs are off">
+          <p>Check them in Proxmox VE: {someOf(unproven.map(targetName))}</p>
+          <Checkbox label="They are all off" value={areOff} onChange={setAreOff} />
         </Notice>
       )}
       {moving.length > 0 && (

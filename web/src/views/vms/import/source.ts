@@ -43,6 +43,14 @@ export function checkSource({ files, directories }: Source): void {
   }
 }
 
+/** A browser does not say where a file is. VMware keeps a VM's disks in a directory that is named like its `.vmx`. */
+export function directoriesFor(fileName: string, directories: string[]): string[] {
+  const stem = /^([^.].*)\.vmx$/i.exec(fileName)?.[1];
+  if (!stem) return directories;
+  const below = directories.map((it) => `${it.replace(/\/+$/, '')}/${stem}`);
+  return [...directories, ...below].slice(0, DIRECTORIES_MAX);
+}
+
 function refuse(field: keyof Source, message: string, remedy: string): never {
   throw new ApiError('invalid_argument', message, remedy, field);
 }

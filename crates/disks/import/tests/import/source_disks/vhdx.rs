@@ -55,6 +55,21 @@ fn a_disk_with_two_checkpoints_reads_whole() {
     }
 }
 
+#[test]
+fn a_disk_with_a_checkpoint_that_the_description_lacks_is_refused() {
+    let bench = Bench::new();
+    let checkpoint = "Web_6F1C2B9E-53A1-4C0D-9A57-0E6B7D3F8A21.avhdx";
+    save(&bench, "web.vhdx", &VhdxFile::new(1, 1 << 20, 512));
+    let child = VhdxFile::new(2, 1 << 20, 512).with_parent(1, "relative_path", r".\web.vhdx");
+    save(&bench, checkpoint, &child);
+    let refusal = bench.open("web.vhdx").err().unwrap().to_string();
+    assert!(refusal.contains("export the description again"), "{refusal}");
+    assert!(bench.open(checkpoint).is_ok());
+    // An abandoned branch is older than the disk.
+    bench.sh(&format!("touch -d 2020-01-01 {checkpoint}"));
+    assert!(bench.open("web.vhdx").is_ok());
+}
+
 /// A chunk covers 4 GiB, and its bitmap's entry shifts the BAT entries of later blocks.
 #[test]
 fn blocks_after_the_first_chunk_are_found() {

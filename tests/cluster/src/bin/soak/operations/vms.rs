@@ -299,12 +299,18 @@ async fn import_source_vm(soak: &mut Soak) -> Result<()> {
     let directory = soak.pair.cluster(site).storage().join("staging");
     fs::create_dir_all(&directory)?;
     fs::write(directory.join("vm-100-disk-0.raw"), &data)?;
-    let config =
+    let mut config =
         format!("name: {name}\nmemory: 32\nostype: l26\nvirtio0: local:100/vm-100-disk-0.raw\n");
+    let mut vm = Vm::new(site, &name, vec![Disk::new(None, Contents::of(&data))]);
+    if soak.has_bridge {
+        let [.., high, low] = soak.model.new_key().to_be_bytes();
+        let mac = format!("bc:24:11:00:{high:02x}:{low:02x}");
+        config += &format!("net0: virtio={mac},bridge=lan,firewall=1\n");
+        vm.nics.push(Nic::new(Some(mac)));
+    }
     fs::write(directory.join("100.conf"), config)?;
-    let adopt = soak.rng.option("--adopt --yes", 2);
-    let line = format!("vm import {} --machine virt-1 {adopt}", directory.display());
-    let vm = Vm::new(site, &name, vec![Disk::new(None, Contents::of(&data))]);
+    let adopt = soak.rng.option("--adopt", 2);
+    let line = format!("vm import {} --yes --machine virt-1 {adopt}", directory.display());
     soak.step(site, line).changes(|model| model.add(vm)).await?;
     fs::remove_dir_all(directory)?;
     let boot = format!("vm set {name} {}", soak.kernel(site));
