@@ -78,14 +78,14 @@ pub struct ExportArgs {
     bell vm import /srv/bellwether/staging/db/db.vmx --adopt --start")]
 pub struct VmImportArgs {
     /// One OVA or .ovf file, or its http or https URL; or descriptions, and directories that have some
-    #[arg(required = true, value_name = "PATH|URL", value_parser = OsStringValueParser::new().try_map(Location::parse))]
+    #[arg(required = true, value_name = "FILE|URL", value_parser = OsStringValueParser::new().try_map(Location::parse))]
     pub sources: Vec<Location>,
     #[command(flatten)]
     pub download: DownloadArgs,
     /// A name for the VM, if there is only one [default: the name in the source]
     #[arg(long, value_name = "NAME")]
     pub name: Option<String>,
-    /// The storage for the disks [default: default, or with --adopt the one that the files are on]
+    /// The storage for the disks [default: default; with --adopt, the one that the files are on]
     #[arg(long, value_name = "NAME")]
     pub storage: Option<String>,
     /// The network for an OVA's NICs, or for those of a description whose network is not mapped and has no namesake

@@ -48,6 +48,9 @@ fn facts(command: &str, help: &str) -> Facts {
         // Drop the brackets, so that a required `<NAME>` that has become an optional `[NAME]` still compares as
         // unchanged.
         let mut details = vec![format!("takes `{}`", value.replace(['<', '>', '[', ']'], ""))];
+        // An argument that can be repeated still takes a single value.
+        let single = details[0].strip_suffix("...`").map(|it| format!("{it}`"));
+        details.extend(single);
         // An option with an optional value after `=` still works as a switch.
         details.extend(value.starts_with("[=").then(|| "takes ``".to_owned()));
         details.extend(listed("possible values").map(|it| format!("accepts {it}")));

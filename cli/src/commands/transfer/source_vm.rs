@@ -8,6 +8,7 @@ mod execute;
 mod plan;
 mod search;
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use bellwether_import::Location;
@@ -55,6 +56,7 @@ pub async fn import(
         vms.push(plan::plan(session, &cluster, description, &common).await?);
     }
     plan::block_duplicates(&mut vms);
+    warn_of_unused_mappings(session.output, &args.descriptions.map_network, &vms);
     if args.dry_run {
         return show(session.output, &vms);
     }
@@ -140,6 +142,23 @@ fn common_request(
     })
 }
 
+fn warn_of_unused_mappings(output: &Output, mappings: &[(String, String)], vms: &[Planned]) {
+    let mut networks = BTreeSet::new();
+    for vm in vms.iter().filter_map(|vm| vm.plan.source.as_ref()) {
+        for nic in &vm.nics {
+            let name = nic.network.to_ascii_lowercase();
+            networks.insert(format!("{name}.{}", nic.vlan));
+            networks.insert(name);
+        }
+    }
+    for (from, _) in mappings {
+        if !networks.contains(&from.to_ascii_lowercase()) {
+            output
+                .warning(&format!("--map-network names `{}`, but no NIC is on it", excerpt(from)));
+        }
+    }
+}
+
 /// Prints the plans of a dry run, and fails if a VM is blocked.
 fn show(output: &Output, vms: &[Planned]) -> Result<(), Failure> {
     let mut plans = Vec::new();
@@ -191,7 +210,7 @@ fn confirm_stopped(session: &Session<'_>, yes: bool, vms: &[Planned]) -> Result<
     session
         .output
         .warning(&format!("Nothing shows whether these source VMs are off: {}", names.join(", ")));
-    session.confirm(yes, "vm import", "Are they all off?", "check each one in its product first")
+    session.confirm(yes, "vm import …", "Are they all off?", "check each one in its product first")
 }
 
 /// Asks once for all VMs whose adoption takes the files from the source, and then allows it for those.
@@ -204,7 +223,7 @@ fn confirm_moves(session: &Session<'_>, yes: bool, vms: &mut [Planned]) -> Resul
     session.output.warning(&format!(
         "The storage has no reflinks, so these source VMs lose their disks and cannot be started again: {names}"
     ));
-    session.confirm(yes, "vm import", "Move their files?", "omit --adopt to copy the disks")?;
+    session.confirm(yes, "vm import …", "Move their files?", "omit --adopt to copy the disks")?;
     for vm in moved {
         vm.request.source.get_or_insert_default().moves_files = true;
     }

@@ -20,7 +20,7 @@ pub fn map(
 ) -> Vec<v1::Nic> {
     let mut mapped = Vec::new();
     for source in nics {
-        let label = excerpt(&source.label);
+        let label = excerpt(source.label.trim_start_matches("NIC "));
         let (mut nic, place) = match connect(state, request, source) {
             Ok(connected) => connected,
             Err(why) => {

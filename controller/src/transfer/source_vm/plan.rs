@@ -1,10 +1,10 @@
 //! Decides what a source VM becomes, and how its disks arrive. A dry run and the import use the same plan.
 
-use bellwether_core::Vm;
 use bellwether_core::access::pools::Amounts;
+use bellwether_core::{RejectionKind, Vm};
 use bellwether_proto::v1;
 use bellwether_types::VmId;
-use bellwether_types::size::SECTOR_BYTES;
+use bellwether_types::size::{SECTOR_BYTES, describe};
 use bellwether_types::text::shorten;
 
 use super::examine::Findings;
@@ -12,6 +12,7 @@ use super::{Request, adopt, nics, settings};
 use crate::base::commit::refusal;
 use crate::base::controller::Controller;
 use crate::base::error::Error;
+use crate::base::files::Worker;
 use crate::scope::Scope;
 use crate::transfer::appliance::vm_name;
 use crate::vms::lifecycle::inspect;
@@ -36,6 +37,8 @@ pub struct Plan {
     pub vm: Option<(Vm, Extras)>,
     /// The size of each disk; empty if it is unknown.
     pub disk_bytes: Vec<u64>,
+    /// About how much space the disks need on the storage.
+    needed_bytes: u64,
 }
 
 pub fn plan(
@@ -70,7 +73,12 @@ pub fn plan(
     for list in [&mut reply.differences, &mut reply.blockers, &mut reply.warnings] {
         bound(list);
     }
-    Plan { reply, vm, disk_bytes }
+    let needed_bytes = match reply.method.as_str() {
+        COPY => stored_bytes(findings),
+        UPLOAD => request.source.stored_bytes,
+        _ => 0,
+    };
+    Plan { reply, vm, disk_bytes, needed_bytes }
 }
 
 /// Chooses the method and the storage, and returns the size of each disk.
@@ -99,9 +107,8 @@ fn plan_disks(
         adopt::plan(&controller.state(), request, findings, reply);
     } else if is_found {
         reply.method = COPY.into();
-        let stored = findings.disks.iter().map(|it| it.stored_bytes).fold(0, u64::saturating_add);
         if !findings.disks.is_empty() {
-            reply.downtime_s = Some(stored.div_ceil(COPY_BYTES_PER_S));
+            reply.downtime_s = Some(stored_bytes(findings).div_ceil(COPY_BYTES_PER_S));
         }
     } else {
         reply.method = UPLOAD.into();
@@ -124,6 +131,10 @@ fn plan_disks(
         ));
     }
     sizes
+}
+
+fn stored_bytes(findings: &Findings) -> u64 {
+    findings.disks.iter().map(|it| it.stored_bytes).fold(0, u64::saturating_add)
 }
 
 fn whole_sectors(bytes: u64) -> u64 {
@@ -158,8 +169,19 @@ fn draft(
     reply.warnings.extend(shared_uuid_note(controller, scope, id, &vm.spec.ext.settings));
     let extras = plan_extras(controller, &mut vm, None)?;
     let state = controller.state();
-    state.check_new_vm(&vm).map_err(refusal)?;
-    state.check_macs_free(id, &vm.spec, &[]).map_err(refusal)?;
+    if let Err(mut rejection) = state.check_new_vm(&vm) {
+        if rejection.kind == RejectionKind::AlreadyExists {
+            rejection.text += "; leave it out if it is imported already, or give it another name";
+        }
+        return Err(refusal(rejection));
+    }
+    if let Err(mut rejection) = state.check_macs_free(id, &vm.spec, &[]) {
+        let (cause, _) = rejection.text.split_once(';').unwrap_or((&rejection.text, ""));
+        rejection.text = format!(
+            "{cause}; leave it out if it is imported already, or change the address in its description"
+        );
+        return Err(refusal(rejection));
+    }
     Ok((vm, extras))
 }
 
@@ -181,6 +203,23 @@ impl Plan {
             self.reply.blockers.push(error.message().into());
         }
         adopt::check(controller, findings, self).await;
+        // This is only a warning, because zeros and overwritten blocks of a chain take no space here.
+        if let Some(free_bytes) = self.free_bytes(controller, findings).await
+            && free_bytes < self.needed_bytes
+        {
+            self.reply.warnings.push(format!(
+                "Its disks take {}, and storage {} has only {} free",
+                describe(self.needed_bytes),
+                self.reply.storage,
+                describe(free_bytes)
+            ));
+        }
+    }
+
+    async fn free_bytes(&self, controller: &Controller, findings: &Findings) -> Option<u64> {
+        let storage = controller.state().storage(&self.reply.storage).ok()?;
+        let worker = Worker::on(controller, &findings.node).ok()?;
+        Some(worker.check(&storage).await.ok()?.free_bytes)
     }
 }
 

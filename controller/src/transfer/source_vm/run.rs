@@ -157,7 +157,7 @@ fn changed() -> Error {
 impl Import<'_> {
     async fn run(&self, new: &mut NewVolumes, plan: Plan) -> Result<v1::WorkProgress, Error> {
         let controller = &self.task.controller;
-        let Plan { reply, vm, disk_bytes } = plan;
+        let Plan { reply, vm, disk_bytes, .. } = plan;
         let (mut vm, extras) = vm.ok_or_else(|| Error::internal("the plan has no VM"))?;
         let targets = self.add_volumes(new, &vm, &reply.storage, &disk_bytes).await?;
         if reply.method == ADOPT {

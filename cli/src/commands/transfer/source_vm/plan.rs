@@ -183,6 +183,9 @@ pub async fn plan(
             "its disks cannot be adopted: {}; put them on a storage of the cluster, or omit --adopt",
             planned.plan.why_upload
         )),
+        Err(error) if needs_upload && sentence(&error) == planned.plan.why_upload => {
+            planned.block(sentence(&error));
+        }
         Err(error @ Error::DiskNotFound { .. }) if needs_upload => planned.block(format!(
             "no node can read its disks ({}), and on this machine {}",
             planned.plan.why_upload,
