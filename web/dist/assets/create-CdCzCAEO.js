@@ -1,0 +1,1 @@
+export{j as Create}from"./app-CTM_spXA.js";

@@ -1,1 +1,0 @@
-export{j as Create}from"./app-B7xkNDC1.js";

@@ -1,0 +1,1 @@
+export{t as CreateDisk}from"./disks-61hR9pd9.js";

@@ -1,0 +1,1 @@
+export{t as AddGrant}from"./grants-BwM7m6aB.js";

@@ -1,0 +1,1 @@
+export{t as AddRepository}from"./repositories-BOnpi9Nr.js";

@@ -1,0 +1,1 @@
+export{t as Invite}from"./sites-B1m7a-aG.js";
