@@ -1,4 +1,4 @@
-//! What `bell vm import --dry-run` prints.
+//! The output of `bell vm import --dry-run`.
 
 use bellwether_proto::v1;
 

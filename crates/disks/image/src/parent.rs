@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 
 use crate::{Source, Stretch};
 
-/// What an image shows where it has no data of its own. The default is all zeroes, as is everything beyond the end of a
+/// The contents of an image where it has no own data. The default is all zeroes, as is everything beyond the end of a
 /// parent that is smaller than its child.
 #[derive(Default)]
 pub(crate) struct Parent {

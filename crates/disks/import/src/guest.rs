@@ -39,7 +39,7 @@ pub(crate) enum Guest {
     Other,
 }
 
-/// What a disk was attached to on its original machine.
+/// The controller of a disk on its original machine.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Controller {
     Virtio,

@@ -129,7 +129,7 @@ impl Planned {
         }
     }
 
-    /// What no other VM of the command may have.
+    /// The name, addresses and files that no other VM of the command may have.
     fn claims(&self) -> Vec<Claim> {
         let mut claims = vec![Claim { what: "name", value: self.plan.name.clone() }];
         for nic in self.plan.source.iter().flat_map(|vm| &vm.nics) {

@@ -60,7 +60,7 @@ pub fn checksum(structure: &[u8]) -> u32 {
     !crc
 }
 
-/// What is needed to find the disk's data.
+/// The tables and sizes that locate the disk's data.
 pub(super) struct Layout {
     pub data_id: Guid,
     pub disk_bytes: u64,

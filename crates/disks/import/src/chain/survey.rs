@@ -49,7 +49,7 @@ pub(crate) struct Layer {
     pub raw_file: Result<PathBuf, String>,
     /// `None` if only `qemu-img` can read it.
     pub source: Option<Source>,
-    /// What a child records to recognise this image in this state; empty if the format has no such thing.
+    /// The ID by which a child recognises this image in this state; empty if the format has no such thing.
     content_id: Vec<u8>,
 }
 

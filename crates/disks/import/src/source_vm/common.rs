@@ -1,4 +1,4 @@
-//! What the readers of all products share. `crate::guest` chooses the bus of a disk and the model of a NIC.
+//! Code that all readers share. `crate::guest` chooses the bus of a disk and the model of a NIC.
 
 use bellwether_proto::v1;
 use bellwether_types::spec::VCPUS_MAX;

@@ -1,4 +1,4 @@
-//! What the readers of Proxmox VE and libvirt share, because both run their VMs in QEMU.
+//! Code that the readers of Proxmox VE and libvirt share, because both run their VMs in QEMU.
 
 use bellwether_proto::v1;
 use bellwether_types::text::excerpt;
@@ -7,7 +7,7 @@ use bellwether_types::vm::DiskBus;
 use super::common::listed;
 use crate::guest::{Controller, Guest};
 
-/// What QEMU attached a disk to.
+/// The controller of a disk in QEMU.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Attachment {
     VirtioBlk,

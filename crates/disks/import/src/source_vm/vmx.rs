@@ -95,7 +95,7 @@ fn check_state(vm: &mut v1::SourceVm, settings: &mut Settings<'_>) -> Result<(),
 fn guest(vm: &mut v1::SourceVm, settings: &mut Settings<'_>) -> Guest {
     let configured = settings.word("guestos");
     if configured.starts_with("arm-") {
-        vm.blockers.push("the guest is for Arm processors; install it anew for x86-64".into());
+        vm.blockers.push("the guest is for Arm processors; install it again for x86-64".into());
     }
     // VMware Tools report the distribution, which the configured type often lacks.
     let reported =

@@ -84,7 +84,7 @@ impl Watched {
     }
 }
 
-/// What is equal for two paths of one file or one block device.
+/// A pair of numbers that is equal for two paths of one file or one block device.
 pub(super) fn identity(stat: &Stat) -> (u64, u64) {
     if stat.is_file() { (stat.device, stat.inode) } else { (stat.rdev, 0) }
 }

@@ -24,7 +24,7 @@ pub(super) struct Inventory {
     pub notes: String,
     pub state: String,
     pub generation: u8,
-    /// What the script's user said about the guest; empty for nothing.
+    /// The guest's operating system as the script's user named it; empty if unknown.
     pub guest_os: String,
     pub bios_guid: String,
     pub processor_count: u32,

@@ -30,7 +30,7 @@ const KNOWN: [&str; 18] = [
 ];
 const KNOWN_IN_OS: [&str; 9] =
     ["boot", "cmdline", "firmware", "initrd", "kernel", "loader", "nvram", "smbios", "type"];
-/// What every VM has here, and what only configures QEMU's own devices.
+/// The elements that every VM has here, and those that only configure QEMU's own devices.
 const KNOWN_FEATURES: [&str; 5] = ["acpi", "apic", "pae", "smm", "vmport"];
 
 impl Reader<'_> {
