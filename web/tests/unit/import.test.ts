@@ -124,7 +124,7 @@ void test('the size is that of all disks, and unknown if no node finds them', ()
   assert.equal(diskBytes(planned({ method: 'upload' })), undefined);
 });
 
-test("a .vmx also has its disks looked for in the VM's own directory", () => {
+void test("a .vmx also has its disks looked for in the VM's own directory", () => {
   assert.deepEqual(directoriesFor('Web 1.VMX', ['/a/']), ['/a/', '/a/Web 1']);
   assert.deepEqual(directoriesFor('100.conf', ['/a']), ['/a']);
   assert.deepEqual(directoriesFor('...vmx', ['/a']), ['/a']);
