@@ -4,7 +4,7 @@ mod mock;
 
 use std::path::Path;
 
-use bellwether_proto::v1::{FoundDisk, SourceVm, VmImportPlan};
+use bellwether_proto::v1::{FoundDisk, VmImportPlan};
 use serde_json::{Value, json};
 
 use crate::support::{Behaviour, Lab, Ran};
@@ -160,9 +160,8 @@ fn files_are_moved_only_after_confirmation_and_only_for_the_vms_that_need_it() {
 #[test]
 fn a_source_whose_files_cannot_show_that_it_is_off_needs_a_confirmation() {
     let (lab, state) = mock::serve();
-    let line = format!("vm import {}", describe_all(&lab, &["web"]));
-    let source = Some(SourceVm { product: "proxmox".into(), ..Default::default() });
-    state.lock().plans.insert("web".into(), VmImportPlan { source, ..plan("copy") });
+    let config = "name: web\nmemory: 64\nostype: l26\nvirtio0: local:100/vm-100-disk-0.raw\n";
+    let line = format!("vm import {}", lab.file("100.conf", config));
     expect(&lab.bell(&line), 2, "requires confirmation");
     assert!(state.lock().imported.is_empty());
     expect(&lab.bell(&format!("{line} --yes")), 0, "these source VMs are off: web\n");
