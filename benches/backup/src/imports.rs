@@ -22,7 +22,7 @@ const SMALL_MIB: u64 = 16;
 pub async fn measure(site: Site, mib: u64) -> Result<(Site, Report, Vec<String>)> {
     let mut report = Report::default();
     adoption(&site, &mut report).await?;
-    for format in ["qcow2", "vhdx", "vmdk"] {
+    for format in ["qcow2", "vmdk"] {
         copy(&site, &mut report, format, mib).await?;
     }
     many(&site, &mut report).await?;
