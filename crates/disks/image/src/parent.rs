@@ -21,6 +21,10 @@ impl Parent {
         Self { disk: Some(Box::new(disk)), last: Mutex::default() }
     }
 
+    pub fn disk(&self) -> Option<&Source> {
+        self.disk.as_deref()
+    }
+
     fn disk_at(&self, offset: u64) -> Option<&Source> {
         self.disk.as_deref().filter(|disk| offset < disk.bytes())
     }

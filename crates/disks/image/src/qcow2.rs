@@ -106,6 +106,13 @@ impl Qcow2 {
         }
     }
 
+    /// Like [`Self::stretch`], but `is_data` says whether the image decides the contents itself, and not its parent.
+    pub fn own_stretch(&self, from: u64) -> Result<Stretch, ImageError> {
+        let found = self.find(from)?;
+        let end = self.end_of(found, from).min(self.bytes());
+        Ok(Stretch { end, is_data: !matches!(found, Found::Unallocated { .. }) })
+    }
+
     /// The disk offset up to which the mapping `found` is valid. `found` is the result of looking up `offset`.
     fn end_of(&self, found: Found, offset: u64) -> u64 {
         match found {

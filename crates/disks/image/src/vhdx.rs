@@ -118,6 +118,21 @@ impl Vhdx {
         self.layout.locator.as_ref()
     }
 
+    /// The image below this one, if that is a VHDX.
+    pub fn parent(&self) -> Option<&Self> {
+        match self.parent.disk() {
+            Some(Source::Vhdx(parent)) => Some(parent),
+            _ => None,
+        }
+    }
+
+    /// The extent that begins at `from`. Its `is_data` says whether the image decides the contents itself, and not its
+    /// parent.
+    pub fn own_stretch(&self, from: u64) -> io::Result<Stretch> {
+        let Run { end, found } = self.find(from)?;
+        Ok(Stretch { end, is_data: !matches!(found, Found::InParent) })
+    }
+
     /// Checks that the BAT is valid, and that all blocks are within the file.
     pub fn check_complete(&self) -> Result<(), VhdxError> {
         let (blocks, chunk_blocks) = (self.layout.blocks(), self.layout.chunk_blocks());

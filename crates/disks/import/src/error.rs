@@ -50,6 +50,13 @@ pub enum Error {
     /// `sign` is a clause that says what shows it.
     #[error("the source VM may be running: {sign}")]
     SourceRuns { sign: String, remedy: &'static str },
+    /// A file that the source should not have written since a warm copy is changed or gone.
+    #[error(
+        "the base of the disk `{}` has changed since the warm copy, as it does when a checkpoint or snapshot is \
+         deleted",
+        excerpt(disk)
+    )]
+    BaseChanged { disk: String },
     #[error("qemu-img is not installed")]
     NoQemuImg,
     #[error("qemu-img failed: {0}")]
@@ -107,6 +114,9 @@ impl Error {
             ),
             Self::DiskNotFound { .. } => {
                 "give the directory that holds it with --disk-dir (symbolic links below a directory are not followed)".into()
+            }
+            Self::BaseChanged { .. } => {
+                "if it is still the right disk, add --compare, which reads all of it".into()
             }
             Self::SourceRuns { remedy, .. } => (*remedy).into(),
             _ => return None,

@@ -11,6 +11,7 @@
 #![forbid(unsafe_code)]
 
 mod chain;
+pub mod changes;
 mod checksum;
 mod download;
 mod error;
@@ -31,7 +32,7 @@ pub use chain::{Companions, Image};
 pub use checksum::{Checksum, InvalidChecksum};
 pub use download::Reach;
 pub use error::Error;
-pub use extents::for_each_extent;
+pub use extents::{Visit, for_each_extent, for_each_extent_in};
 pub use fetch::{InvalidUrl, Location, fetch, fetch_into};
 pub use format::{Format, UnknownFormat};
 pub use job::{Job, Scratch};

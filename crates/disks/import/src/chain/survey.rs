@@ -1,17 +1,21 @@
 //! Opens and checks a whole chain without `qemu-img`, finding its files as it goes.
 
+use std::ffi::OsStr;
 use std::fs::File;
-use std::path::PathBuf;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
 use bellwether_image::vhdx::{Vhdx, VhdxError};
 use bellwether_image::{ImageError, Joined, Qcow2, Source};
 use bellwether_types::size::SECTOR_BYTES;
+use bellwether_types::text::excerpt;
 
 use super::vmdk::Descriptor;
 use super::{
     Backing, Companions, Image, LINKS_MAX, big_endian, complete, differencing, little_endian, qcow2,
 };
+use crate::format::signature;
 use crate::job::length;
 use crate::{BYTES_MAX, Error, Format, Job};
 
@@ -68,11 +72,19 @@ pub(crate) struct Survey<'a> {
     descent: Vec<PathBuf>,
     /// The files that were found.
     pub companions: Companions,
+    /// Sentences about files that may be the wrong ones.
+    pub warnings: Vec<String>,
 }
 
 impl<'a> Survey<'a> {
     pub fn new(job: &'a Job, find: &'a mut Find<'a>) -> Self {
-        Self { job, find, descent: Vec::new(), companions: Companions::default() }
+        Self {
+            job,
+            find,
+            descent: Vec::new(),
+            companions: Companions::default(),
+            warnings: Vec::new(),
+        }
     }
 
     /// Checks an image and the files below it. An image that is given as raw is not probed, because its guest may have
@@ -82,10 +94,7 @@ impl<'a> Survey<'a> {
             return Err(image.endless());
         }
         self.descent.push(image.path());
-        let format = match given {
-            Some(Format::Raw) => Format::Raw,
-            _ => Format::detect(image, given)?,
-        };
+        let format = format_of(image, given)?;
         let layer = match format {
             Format::Raw => self.raw(image)?,
             Format::Qcow2 => self.qcow2(image)?,
@@ -100,6 +109,18 @@ impl<'a> Survey<'a> {
             )));
         }
         Ok(layer)
+    }
+
+    /// Checks the files below an image that QEMU is writing, and returns its format. Only its header is read.
+    pub fn below_running(&mut self, image: &Image, given: Option<Format>) -> Result<Format, Error> {
+        self.descent.push(image.path());
+        let format = format_of(image, given)?;
+        if format == Format::Qcow2
+            && let Some(backing) = &qcow2::names(image)?.backing
+        {
+            self.backing(image, backing)?;
+        }
+        Ok(format)
     }
 
     fn follow(&mut self, reference: &Reference<'_>) -> Result<Arc<Image>, Error> {
@@ -143,11 +164,8 @@ impl<'a> Survey<'a> {
         // A preallocated file may end within the disk's last cluster, which only `qemu-img` accepts.
         native = native.filter(|native| native.stretch(native.bytes().saturating_sub(1)).is_ok());
         let mut layer = Layer::new(Format::Qcow2, big_endian(&image.read(24, 8)?));
-        if let Some(Backing { name, format }) = &names.backing {
-            let role = "backing file";
-            let file =
-                self.follow(&Reference { from: image, role, names: &[name], is_top: false })?;
-            native = match (native, self.layer(&file, *format)?.source) {
+        if let Some(backing) = &names.backing {
+            native = match (native, self.backing(image, backing)?.source) {
                 (Some(native), Some(below)) => Some(native.with_parent(below)),
                 _ => None,
             };
@@ -155,6 +173,33 @@ impl<'a> Survey<'a> {
         }
         layer.source = native.map(Source::Qcow2);
         Ok(layer)
+    }
+
+    /// Finds and checks the backing file of a qcow2 image. Unlike a VMDK or a VHDX, the image has no ID of it.
+    fn backing(&mut self, image: &Image, backing: &Backing) -> Result<Layer, Error> {
+        let (role, name) = ("backing file", backing.name.as_slice());
+        let file = self.follow(&Reference { from: image, role, names: &[name], is_top: false })?;
+        let named = image.path().with_file_name("").join(OsStr::from_bytes(name));
+        if without_parents(&named) == without_parents(&file.path()) {
+            return self.layer(&file, backing.format);
+        }
+        // Here a signature in a file that should be raw more likely shows another file than a guest's data.
+        if backing.format == Some(Format::Raw)
+            && let Some(found) = signature(&file.file)?
+            && Format::of(found).is_some()
+        {
+            return Err(wrong_parent(image, &file));
+        }
+        let below = self.layer(&file, backing.format)?;
+        let has_same_size = below.bytes == big_endian(&image.read(24, 8)?);
+        self.warnings.push(format!(
+            "`{}` names the backing file `{}`, and `{}` is used in its place{}; check that it is the same file",
+            excerpt(&image.name),
+            excerpt(&String::from_utf8_lossy(name)),
+            file.path().display(),
+            if has_same_size { "" } else { ", although its disk has another size" },
+        ));
+        Ok(below)
     }
 
     fn vmdk(&mut self, image: &Image) -> Result<Layer, Error> {
@@ -249,6 +294,26 @@ impl<'a> Survey<'a> {
         let source = Some(Source::Raw { file: duplicate(image)?, bytes });
         Ok(Layer { source, ..Layer::new(format, bytes) })
     }
+}
+
+fn format_of(image: &Image, given: Option<Format>) -> Result<Format, Error> {
+    match given {
+        Some(Format::Raw) => Ok(Format::Raw),
+        _ => Format::detect(image, given),
+    }
+}
+
+/// Resolves each `..` without looking at the file system.
+fn without_parents(path: &Path) -> PathBuf {
+    let mut resolved = PathBuf::new();
+    for component in path.components() {
+        if component == Component::ParentDir {
+            resolved.pop();
+        } else {
+            resolved.push(component);
+        }
+    }
+    resolved
 }
 
 fn file_bytes(image: &Image) -> Result<u64, Error> {

@@ -6,26 +6,34 @@
 
 mod checkpoints;
 mod lookup;
+mod running;
 mod vmware;
+mod warm;
 mod watch;
 
 use std::fmt::Write;
+use std::iter::successors;
 use std::ops::ControlFlow;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
+use bellwether_image::vhdx::Vhdx;
 use bellwether_proto::v1;
 use bellwether_types::text::excerpt;
 use ring::digest::{Context, SHA256};
 
 use self::lookup::Lookup;
+pub use self::running::RunningDisk;
+pub use self::warm::Changes;
+use self::warm::Purpose;
 use self::watch::Watched;
 use crate::chain::{Layer, Reference, Survey};
-use crate::{Companions, Error, Format, Image, Job, for_each_extent};
+use crate::{Companions, Error, Format, Image, Job, Source, for_each_extent};
 
 /// The open disks of a VM. While this exists, QEMU cannot open them for writing, if their file system has locks.
 pub struct SourceDisks {
     vm_name: String,
+    purpose: Purpose,
     disks: Vec<Disk>,
 }
 
@@ -36,6 +44,11 @@ struct Disk {
     companions: Companions,
     /// All its files, the top first.
     files: Vec<Watched>,
+    warnings: Vec<String>,
+    /// Whether `top` is the `SourceDisk.frozen_file`.
+    is_frozen: bool,
+    /// The raw copy of a disk that only `qemu-img` can read.
+    converted: OnceLock<Source>,
 }
 
 impl SourceDisks {
@@ -45,29 +58,35 @@ impl SourceDisks {
     /// Fails with [`Error::DiskNotFound`] if a file that the description names is not there, and with
     /// [`Error::SourceRuns`] if the source may be running.
     pub fn open(job: &Job, vm: &v1::SourceVm, directories: &[PathBuf]) -> Result<Self, Error> {
+        Self::open_for(job, vm, directories, Purpose::Whole)
+    }
+
+    fn open_for(
+        job: &Job,
+        vm: &v1::SourceVm,
+        directories: &[PathBuf],
+        purpose: Purpose,
+    ) -> Result<Self, Error> {
         let mut lookup = Lookup::new(directories);
         let mut tops = Vec::new();
         for disk in &vm.disks {
-            let Some(top) = lookup.find(disk.file.as_bytes(), None)? else {
-                return Err(Error::DiskNotFound {
-                    disk: disk.label.clone(),
-                    file: disk.file.clone(),
-                    directories: directories.to_vec(),
-                });
-            };
-            tops.push(top);
+            let file = if purpose.reads_frozen(disk) { &disk.frozen_file } else { &disk.file };
+            tops.push(lookup.find_disk(&disk.label, file)?);
         }
         let mut disks: Vec<Disk> = Vec::new();
         for (described, top) in vm.disks.iter().zip(tops) {
             vmware::check_stopped(&top.path(), &vm.name)?;
-            let disk = Disk::open(job, described, top, &mut lookup)?;
-            checkpoints::check_newest(&disk.files)?;
+            let mut disk = Disk::open(job, described, top, &mut lookup)?;
+            disk.is_frozen = purpose.reads_frozen(described);
+            if !disk.is_frozen {
+                checkpoints::check_newest(&disk.files)?;
+            }
             for earlier in &disks {
                 disk.refuse_shared_file(earlier)?;
             }
             disks.push(disk);
         }
-        Ok(Self { vm_name: vm.name.clone(), disks })
+        Ok(Self { vm_name: vm.name.clone(), purpose, disks })
     }
 
     /// The disks, in the order of the description.
@@ -82,7 +101,7 @@ impl SourceDisks {
 
     /// Sentences for `SourceVm.warnings`.
     pub fn warnings(&self) -> Vec<String> {
-        let mut warnings = Vec::new();
+        let mut warnings = Vec::from_iter(self.disks.iter().flat_map(|disk| disk.warnings.clone()));
         for disk in self.disks.iter().filter(|disk| disk.has_block_device()) {
             warnings.push(format!(
                 "{} is on a block device, where writes during the import go unnoticed; make sure that the VM is off \
@@ -93,26 +112,37 @@ impl SourceDisks {
         warnings
     }
 
-    /// Reads a disk as [`for_each_extent`] does. After the last extent, fails with [`Error::SourceRuns`] if one of its
-    /// files has changed since it was opened.
+    /// Reads a disk as [`for_each_extent`] does. After the last extent, does [`Self::check_unchanged`].
     pub fn read(
         &self,
         job: &Job,
         index: usize,
         visit: impl FnMut(u64, &[u8]) -> ControlFlow<()>,
     ) -> Result<ControlFlow<()>, Error> {
-        let Some(disk) = self.disks.get(index) else {
-            return Err(Error::invalid(&format!("disk {index}"), "is not a disk of the source"));
-        };
-        let outcome = disk.read(job, visit);
-        // A change also explains a failed read.
+        self.checked(self.disk(index)?.read(job, visit))
+    }
+
+    /// Fails with [`Error::SourceRuns`] if a file of any disk has changed since it was opened, or if the source may have
+    /// started.
+    pub fn check_unchanged(&self) -> Result<(), Error> {
+        for disk in &self.disks {
+            let checked = disk.check_unchanged(&self.vm_name);
+            checked.map_err(|error| self.purpose.with_remedy(error))?;
+        }
+        Ok(())
+    }
+
+    /// The outcome of a read, unless the source has changed. A change also explains a failed read.
+    fn checked(&self, outcome: Result<ControlFlow<()>, Error>) -> Result<ControlFlow<()>, Error> {
         if !matches!(outcome, Ok(ControlFlow::Break(())) | Err(Error::Cancelled)) {
-            for file in &disk.files {
-                file.check_unchanged()?;
-            }
-            vmware::check_stopped(&disk.top.path(), &self.vm_name)?;
+            self.check_unchanged()?;
         }
         outcome
+    }
+
+    fn disk(&self, index: usize) -> Result<&Disk, Error> {
+        let unknown = || Error::invalid(&format!("disk {index}"), "is not a disk of the source");
+        self.disks.get(index).ok_or_else(unknown)
     }
 }
 
@@ -123,12 +153,7 @@ impl Disk {
         top: Image,
         lookup: &mut Lookup,
     ) -> Result<Self, Error> {
-        let format = match described.format.as_str() {
-            "" => None,
-            word => Some(
-                word.parse::<Format>().map_err(|error| top.invalid(format!("has an {error}")))?,
-            ),
-        };
+        let format = given_format(described, &top)?;
         let top = Arc::new(top);
         let mut files = vec![Watched::new(Arc::clone(&top), true)?];
         let mut find = |reference: &Reference<'_>| {
@@ -138,8 +163,38 @@ impl Disk {
         };
         let mut survey = Survey::new(job, &mut find);
         let layer = survey.layer(&top, format)?;
-        let companions = survey.companions;
-        Ok(Self { label: described.label.clone(), top, layer, companions, files })
+        let Survey { companions, warnings, .. } = survey;
+        Ok(Self {
+            label: described.label.clone(),
+            top,
+            layer,
+            companions,
+            files,
+            warnings,
+            is_frozen: false,
+            converted: OnceLock::new(),
+        })
+    }
+
+    fn check_unchanged(&self, vm_name: &str) -> Result<(), Error> {
+        for file in &self.files {
+            file.check_unchanged()?;
+        }
+        vmware::check_stopped(&self.top.path(), vm_name)
+    }
+
+    /// The images of a VHDX chain, one for each of `files`. Empty for another format.
+    fn vhdx_layers(&self) -> Vec<&Vhdx> {
+        match &self.layer.source {
+            Some(Source::Vhdx(top)) => successors(Some(top), |image| image.parent()).collect(),
+            _ => Vec::new(),
+        }
+    }
+
+    /// The version of the files from this position on.
+    fn version_from(&self, first: usize) -> String {
+        let layers = self.vhdx_layers();
+        version(&self.files[first..], layers.get(first..).unwrap_or_default())
     }
 
     /// Two disks may share a base, but no file that one of them writes.
@@ -168,19 +223,16 @@ impl Disk {
             format: self.layer.format.to_string(),
             bytes: self.layer.bytes,
             sector_bytes: self.layer.sector_bytes,
+            version: self.version_from(0),
+            is_on_device: self.has_block_device(),
             ..Default::default()
         };
         match &self.layer.raw_file {
             Ok(path) => found.raw_path = path.display().to_string(),
             Err(reason) => found.why_not_raw.clone_from(reason),
         }
-        let mut digest = Context::new(&SHA256);
         for file in &self.files {
             found.stored_bytes = found.stored_bytes.saturating_add(file.stored_bytes());
-            digest.update(file.version().as_bytes());
-        }
-        for byte in &digest.finish().as_ref()[..16] {
-            let _infallible = write!(found.version, "{byte:02x}");
         }
         found
     }
@@ -191,9 +243,22 @@ impl Disk {
         visit: impl FnMut(u64, &[u8]) -> ControlFlow<()>,
     ) -> Result<ControlFlow<()>, Error> {
         let step = format!("reading {}", self.top.name);
-        if let Some(source) = &self.layer.source {
-            return for_each_extent(job, &step, source, visit);
+        match &self.layer.source {
+            Some(source) => for_each_extent(job, &step, source, visit),
+            None => for_each_extent(job, &step, &self.convert(job)?, visit),
         }
+    }
+
+    /// The disk's contents, for more than one read. A converted copy is kept.
+    fn source(&self, job: &Job) -> Result<&Source, Error> {
+        if let Some(source) = self.layer.source.as_ref().or(self.converted.get()) {
+            return Ok(source);
+        }
+        let raw = self.convert(job)?;
+        Ok(self.converted.get_or_init(|| raw))
+    }
+
+    fn convert(&self, job: &Job) -> Result<Source, Error> {
         let raw = self.top.to_raw(job, Some(self.layer.format), &self.companions)?;
         if raw.bytes() != self.layer.bytes {
             return Err(self.top.invalid(format!(
@@ -202,6 +267,33 @@ impl Disk {
                 raw.bytes()
             )));
         }
-        for_each_extent(job, &step, &raw, visit)
+        Ok(raw)
     }
+}
+
+fn given_format(described: &v1::SourceDisk, top: &Image) -> Result<Option<Format>, Error> {
+    if described.format.is_empty() {
+        return Ok(None);
+    }
+    described.format.parse().map(Some).map_err(|error| top.invalid(format!("has an {error}")))
+}
+
+/// A digest of the files' sizes and times; empty if there are no files. It includes the IDs that Hyper-V changes when it
+/// writes, because Windows updates a file's time late.
+fn version(files: &[Watched], layers: &[&Vhdx]) -> String {
+    if files.is_empty() {
+        return String::new();
+    }
+    let mut digest = Context::new(&SHA256);
+    for file in files {
+        digest.update(file.version().as_bytes());
+    }
+    for layer in layers {
+        digest.update(&layer.data_id());
+    }
+    let mut text = String::new();
+    for byte in &digest.finish().as_ref()[..16] {
+        let _infallible = write!(text, "{byte:02x}");
+    }
+    text
 }

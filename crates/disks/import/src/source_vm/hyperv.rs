@@ -76,7 +76,9 @@ fn guest(vm: &mut v1::SourceVm, source: &Inventory) -> Guest {
 }
 
 fn check_source(vm: &mut v1::SourceVm, source: &Inventory) {
-    if source.state != "Off" {
+    if source.state == "Running" {
+        vm.runs = "the VM was running; shut it down, and run Export-BellwetherVm.ps1 again".into();
+    } else if source.state != "Off" {
         vm.blockers.push(format!(
             "the VM's state was `{}`; shut it down, and run Export-BellwetherVm.ps1 again",
             excerpt(&source.state)
@@ -122,9 +124,16 @@ fn add_disks(vm: &mut v1::SourceVm, source: &Inventory, guest: Guest) {
             ));
         } else if !disk.path.is_empty() {
             let is_vhd = lower_path.ends_with(".vhd") || lower_path.ends_with(".avhd");
+            if is_vhd && !disk.frozen_path.is_empty() {
+                vm.warnings.push(format!(
+                    "{label} is a VHD, whose checkpoints cannot be read; delete them after the shutdown, and cut over \
+                     with --compare"
+                ));
+            }
             let found = v1::SourceDisk {
                 label,
                 file: disk.path.replace('\\', "/"),
+                frozen_file: disk.frozen_path.replace('\\', "/"),
                 format: if is_vhd { "vhd" } else { "vhdx" }.into(),
                 iops: disk.maximum_iops,
                 ..Default::default()

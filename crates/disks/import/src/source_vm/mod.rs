@@ -18,7 +18,7 @@ use std::path::Path;
 use bellwether_input::has_extension;
 use bellwether_proto::v1;
 
-pub use self::disks::SourceDisks;
+pub use self::disks::{Changes, RunningDisk, SourceDisks};
 use crate::Error;
 
 /// The size of the largest description.

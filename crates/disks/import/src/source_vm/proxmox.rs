@@ -153,6 +153,7 @@ impl Reader<'_> {
                 .into(),
         );
         // Its build of QEMU has image locking off by default.
+        self.vm.takes_no_locks = true;
         self.vm.warnings.push(
             "Proxmox VE does not lock its disks, so a running source may go unnoticed; check `qm status ID`"
                 .into(),

@@ -50,6 +50,15 @@ impl Lookup {
         Self { directories, listings: HashMap::new() }
     }
 
+    /// Finds the file that a description names for the disk with this label.
+    pub fn find_disk(&mut self, label: &str, file: &str) -> Result<Image, Error> {
+        self.find(file.as_bytes(), None)?.ok_or_else(|| Error::DiskNotFound {
+            disk: label.into(),
+            file: file.into(),
+            directories: self.directories.clone(),
+        })
+    }
+
     /// Finds a file that an image names: relative to the image if it is there, and otherwise as [`Self::find`] does.
     pub fn follow(&mut self, reference: &Reference<'_>) -> Result<Image, Error> {
         for name in reference.names {
@@ -82,7 +91,7 @@ impl Lookup {
     }
 
     /// Tries each suffix of the name in each directory. `child` is an image that names the file, and so is not it.
-    pub fn find(&mut self, name: &[u8], child: Option<&Image>) -> Result<Option<Image>, Error> {
+    fn find(&mut self, name: &[u8], child: Option<&Image>) -> Result<Option<Image>, Error> {
         let wanted = components(name);
         let mut paths = Vec::new();
         for directory in self.directories.clone() {
@@ -98,9 +107,10 @@ impl Lookup {
 
     fn find_relative(&mut self, name: &[u8], from: &Image) -> Result<Option<Image>, Error> {
         let is_absolute = matches!(name, [b'/' | b'\\' | b'[', ..] | [_, b':', ..]);
-        let Some(beside) = from.directory.as_ref().filter(|_| !is_absolute) else {
+        if is_absolute {
             return Ok(None);
-        };
+        }
+        let Some(beside) = &from.directory else { return Ok(None) };
         let joined = [beside.as_os_str().as_bytes(), b"/", name].concat();
         let wanted = components(&joined);
         let mut paths = Vec::new();

@@ -55,6 +55,9 @@ pub(super) struct Disk {
     /// Such as `SCSI0:1`.
     pub label: String,
     pub path: String,
+    /// The parent of `path`, if the script has taken a checkpoint of the running VM.
+    #[serde(default)]
+    pub frozen_path: String,
     pub pass_through: bool,
     pub shared: bool,
     pub maximum_iops: u32,

@@ -58,6 +58,7 @@ fn linux_on_generation_1_keeps_the_uuid_that_it_read() {
 fn what_cannot_be_imported_is_a_blocker() {
     for (pointer, value, part) in [
         ("/state", json!("Saved"), "`Saved`"),
+        ("/state", json!("Paused"), "`Paused`"),
         ("/shielded", json!(true), "shielded"),
         ("/fibre_channel_adapters", json!(1), "Fibre Channel"),
         ("/disks/0/pass_through", json!(true), "physical disk"),
@@ -68,6 +69,15 @@ fn what_cannot_be_imported_is_a_blocker() {
         let blockers = with(&[(pointer, value)]).unwrap().blockers;
         assert!(blockers.len() == 1 && blockers[0].contains(part), "{blockers:?}");
     }
+}
+
+#[test]
+fn a_running_vm_is_no_blocker_and_names_its_frozen_files() {
+    let frozen = json!("C:\\VMs\\system.vhdx");
+    let vm = with(&[("/state", json!("Running")), ("/disks/1/frozen_path", frozen)]).unwrap();
+    assert!(vm.blockers.is_empty() && vm.runs.contains("shut it down"));
+    assert_eq!(vm.disks[0].frozen_file, "C:/VMs/system.vhdx");
+    assert!(with(&[]).unwrap().runs.is_empty());
 }
 
 #[test]

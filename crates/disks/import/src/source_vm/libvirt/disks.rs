@@ -109,6 +109,7 @@ impl Reader<'_> {
             serial: text(disk, "serial").unwrap_or_default().into(),
             read_only: find(disk, "readonly").is_some(),
             sector_bytes,
+            frozen_file: String::new(),
             mib_s: throughput.merge(&mut self.vm, &format!("the throughput of {label}")),
             iops: iops.merge(&mut self.vm, &format!("the request rate of {label}")),
             label,

@@ -60,6 +60,7 @@ fn an_ordinary_domain_is_kept_without_differences() {
         sector_bytes: 4096,
         mib_s: 2,
         iops: 300,
+        frozen_file: String::new(),
     };
     assert_eq!(vm.disks[1..], [data]);
     assert_eq!([&vm.nics[0].mac, &vm.nics[0].network], ["52:54:00:00:00:01", "default"]);

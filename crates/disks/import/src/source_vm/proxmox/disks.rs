@@ -108,6 +108,7 @@ impl Reader<'_> {
             serial: decode(drive.take("serial").unwrap_or_default()),
             read_only: drive.take_flag("ro") == Some(true),
             sector_bytes: 0,
+            frozen_file: String::new(),
             mib_s: throughput.merge(&mut self.vm, &format!("the throughput of {label}")),
             iops: iops.merge(&mut self.vm, &format!("the request rate of {label}")),
             label,

@@ -94,6 +94,7 @@ impl Reader<'_> {
             // Only the firewall filters source addresses.
             may_spoof: options.take_flag("firewall") != Some(true),
             mbit_s: options.take_parsed("rate", |text| kvm::rate(text, MBIT))?.unwrap_or(0),
+            linux_names: Vec::new(),
             label,
         };
         kvm::note_new_model(&mut self.vm, &nic, model);

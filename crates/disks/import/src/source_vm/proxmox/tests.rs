@@ -52,6 +52,7 @@ fn an_ordinary_vm_is_kept_with_one_difference() {
         sector_bytes: 0,
         mib_s: 11,
         iops: 300,
+        frozen_file: String::new(),
     };
     assert_eq!(vm.disks[1], data);
     assert_eq!((vm.nics[0].mac.as_str(), vm.nics[0].vlan), ("bc:24:11:00:00:01", 30));
