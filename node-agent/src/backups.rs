@@ -204,7 +204,8 @@ impl BackupsService {
         let node = self.node.name.clone();
         let limit = match &job.kind {
             Some(Kind::Feed(_)) => &self.feeders,
-            Some(Kind::Fetch(_) | Kind::Import(_) | Kind::Export(_) | Kind::SourceVm(_)) => {
+            Some(Kind::Fetch(_) | Kind::Import(_) | Kind::Export(_)) => &self.movers,
+            Some(Kind::SourceVm(_) | Kind::Hash(_) | Kind::Apply(_) | Kind::Guest(_)) => {
                 &self.movers
             }
             _ if job.location.is_none() => &self.replicators,
@@ -260,7 +261,8 @@ fn storages(job: &v1::MoverJob) -> Vec<v1::StorageRef> {
         }
         Some(
             Kind::Fetch(v1::FetchJob { target: file, .. })
-            | Kind::Import(v1::ImportJob { source: file, .. }),
+            | Kind::Import(v1::ImportJob { source: file, .. })
+            | Kind::Hash(v1::HashJob { disk: file }),
         ) => of(file).into_iter().collect(),
         Some(Kind::Export(export)) => export
             .disks
@@ -270,6 +272,12 @@ fn storages(job: &v1::MoverJob) -> Vec<v1::StorageRef> {
             .collect(),
         Some(Kind::SourceVm(job)) => {
             job.targets.values().filter_map(|file| file.storage.clone()).collect()
+        }
+        Some(Kind::Apply(job)) => {
+            job.disks.iter().chain(&job.changes).filter_map(|file| file.storage.clone()).collect()
+        }
+        Some(Kind::Guest(job)) => {
+            job.disks.iter().filter_map(|disk| of(&disk.file)).chain(of(&job.changes)).collect()
         }
         Some(Kind::CopyPoint(copy)) => {
             let targets = copy.targets.values().filter_map(|file| file.storage.clone());

@@ -86,12 +86,13 @@ pub fn of_job(job: &v1::MoverJob) -> Grants {
             let files = import.source.iter().chain(import.disks.values()).chain(&import.cd);
             files.for_each(|file| to.file(&file.path, Write));
         }
-        Kind::SourceVm(job) => {
-            for directory in job.source.iter().flat_map(|it| &it.directories) {
-                to.add(directory, Reach::Tree, Read);
-            }
-            job.targets.values().chain(&job.upload).for_each(|file| to.file(&file.path, Write));
+        Kind::SourceVm(job) => to.source_vm(job),
+        Kind::Hash(hash) => to.file(path_of(hash.disk.as_ref()), Read),
+        Kind::Apply(apply) => {
+            to.file(path_of(apply.changes.as_ref()), Read);
+            apply.disks.iter().for_each(|disk| to.file(&disk.path, Write));
         }
+        Kind::Guest(guest) => to.guest(guest),
         Kind::Export(export) => {
             export.disks.iter().for_each(|disk| to.file(path_of(disk.file.as_ref()), Read));
             to.file(path_of(export.target.as_ref()), Write);
@@ -136,6 +137,25 @@ impl Builder<'_> {
         }
         if job.runner.is_none() {
             self.tracking(&job.storage, &job.vm_id, Read);
+        }
+    }
+
+    fn source_vm(&mut self, job: &v1::SourceVmJob) {
+        for directory in job.source.iter().flat_map(|it| &it.directories) {
+            self.add(directory, Reach::Tree, Read);
+        }
+        for file in job.targets.values().chain(&job.upload) {
+            self.file(&file.path, Write);
+        }
+    }
+
+    fn guest(&mut self, job: &v1::GuestJob) {
+        let access = if job.changes.is_some() { Read } else { Write };
+        for disk in &job.disks {
+            self.file(path_of(disk.file.as_ref()), access);
+        }
+        if let Some(changes) = &job.changes {
+            self.file(&changes.path, Write);
         }
     }
 

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use bellwether_broker::fs::{self, Open, parent};
 use bellwether_import::{
     Appliance, Checksum, Companions, Destination, Error, Export, Format, Image, Job, Location,
-    Reach, Source, describe, fetch_into, for_each_extent,
+    Reach, Source, Visit, describe, fetch_into, for_each_extent,
 };
 use bellwether_proto::v1::{self, mover_output};
 use bellwether_proxy::{ProxySettings, ProxyUrl};
@@ -170,8 +170,6 @@ fn import_appliance(job: &Job, import: &v1::ImportJob, image: Image, link: &Link
 fn write(job: &Job, raw: &Source, bytes: u64, target: Target) -> Result<()> {
     write_extents(bytes, target, |visit| for_each_extent(job, "writing the disk", raw, visit))
 }
-
-type Visit<'a> = &'a mut dyn FnMut(u64, &[u8]) -> ControlFlow<()>;
 
 /// Creates the target file, of at least `bytes`, with the extents that `read` visits.
 pub fn write_extents(

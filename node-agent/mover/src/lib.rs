@@ -112,7 +112,8 @@ fn carry_out(job: &v1::MoverJob, inputs: Inputs, link: &Link) -> Result<v1::Back
         Kind::Fetch(fetch) => images::fetch(fetch, settings::proxy_of(job), link),
         Kind::Import(import) => images::import(import, link),
         Kind::SourceVm(job) => source_vm::run(job, link),
-        Kind::Hash(_) | Kind::Apply(_) => Err(Status::unimplemented("no warm copies yet").into()),
+        Kind::Hash(job) => source_vm::hash::run(job, link),
+        Kind::Apply(job) => source_vm::update::apply(job, link),
         Kind::Export(export) => images::export(export, link),
         Kind::Open(open) if open.probe => catalog::probe(job, &open.expected_backups, link),
         Kind::Open(v1::OpenJob { check_writes, .. }) => {

@@ -1,5 +1,8 @@
 //! Reads the description of another product's VM, and examines or copies its disks.
 
+pub mod hash;
+pub mod update;
+
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
@@ -19,21 +22,35 @@ use crate::restore::target;
 pub fn run(job: &v1::SourceVmJob, link: &Link) -> Result<v1::BackupProgress> {
     let source = job.source.clone().unwrap_or_default();
     let Some(first) = job.targets.values().next() else {
-        let report = examine(&source, &job.skipped_directories, link)?;
+        let report = examine(job, &source, link)?;
         link.send(mover_output::Kind::SourceReport(report))?;
         return Ok(v1::BackupProgress::default());
     };
     beside(&target(Some(first))?, link, |work| match &job.upload {
         Some(upload) => split(work, job, &source.uploaded_bytes, &target(Some(upload))?),
-        None => copy(work, job, &source),
+        None => copy(work, job, &source, link),
     })
 }
 
-fn directories(source: &v1::ImportSource) -> Vec<PathBuf> {
-    source.directories.iter().map(PathBuf::from).collect()
+fn open(
+    work: &Job,
+    job: &v1::SourceVmJob,
+    source: &v1::ImportSource,
+    vm: &v1::SourceVm,
+) -> std::result::Result<SourceDisks, Error> {
+    let directories = Vec::from_iter(source.directories.iter().map(PathBuf::from));
+    if source.warm && job.update.is_none() {
+        SourceDisks::open_warm(work, vm, &directories)
+    } else {
+        SourceDisks::open(work, vm, &directories)
+    }
 }
 
-fn examine(source: &v1::ImportSource, skipped: &[String], link: &Link) -> Result<v1::SourceReport> {
+fn examine(
+    job: &v1::SourceVmJob,
+    source: &v1::ImportSource,
+    link: &Link,
+) -> Result<v1::SourceReport> {
     let mut vm = read_description(&source.file_name, &source.description)?;
     let mut report = v1::SourceReport::default();
     if !source.directories.is_empty() {
@@ -43,16 +60,14 @@ fn examine(source: &v1::ImportSource, skipped: &[String], link: &Link) -> Result
             Ok(()) => ControlFlow::Continue(()),
             Err(_) => ControlFlow::Break(()),
         });
-        match SourceDisks::open(&work, &vm, &directories(source)) {
-            Ok(disks) => {
-                report.disks = disks.found();
-                vm.warnings.extend(disks.warnings());
-            }
+        match examine_disks(&work, job, source, &mut vm) {
+            Ok(found) => report = found,
             Err(error @ Error::Cancelled) => return Err(error.into()),
             Err(error @ Error::DiskNotFound { .. }) => report.not_found = with_remedy(&error),
             Err(error) => report.refusal = with_remedy(&error),
         }
     }
+    let skipped = &job.skipped_directories;
     let is_missing = source.directories.is_empty() || !report.not_found.is_empty();
     if is_missing && !skipped.is_empty() {
         report.not_found = format!(
@@ -64,13 +79,44 @@ fn examine(source: &v1::ImportSource, skipped: &[String], link: &Link) -> Result
     Ok(v1::SourceReport { vm: Some(vm), ..report })
 }
 
-fn copy(work: &Job, job: &v1::SourceVmJob, source: &v1::ImportSource) -> Result<()> {
+/// The part of the report that is about the disks. Adds their warnings to `vm`.
+fn examine_disks(
+    work: &Job,
+    job: &v1::SourceVmJob,
+    source: &v1::ImportSource,
+    vm: &mut v1::SourceVm,
+) -> std::result::Result<v1::SourceReport, Error> {
+    let disks = open(work, job, source, vm)?;
+    let mut report = v1::SourceReport { disks: disks.found(), ..Default::default() };
+    if let Some(update) = &job.update {
+        report.changes = disks.changes(work, update)?.into_iter().map(|it| it.report).collect();
+    } else if source.warm {
+        report.marks = disks.marks();
+    }
+    vm.warnings.extend(disks.warnings());
+    Ok(report)
+}
+
+fn copy(work: &Job, job: &v1::SourceVmJob, source: &v1::ImportSource, link: &Link) -> Result<()> {
     let vm = read_description(&source.file_name, &source.description)?;
-    let disks = SourceDisks::open(work, &vm, &directories(source))?;
+    let disks = open(work, job, source, &vm)?;
     let found = disks.found();
     if !found.iter().map(|disk| &disk.version).eq(&job.versions) {
-        let text = "the source's disks have changed since the import began; shut the source down, and import it again";
+        let text = match &job.update {
+            Some(_) => {
+                "the source's disks have changed since the cutover began; shut the source down, and try again"
+            }
+            None if source.warm => {
+                "the source's disks have changed since the import began; import it again"
+            }
+            None => {
+                "the source's disks have changed since the import began; shut the source down, and import it again"
+            }
+        };
         return Err(Status::invalid_argument(text).into());
+    }
+    if let Some(update) = &job.update {
+        return update::from_source(work, job, update, &disks, link);
     }
     for (index, disk) in (0..).zip(&found) {
         if let Some(file) = job.targets.get(&index) {

@@ -25,6 +25,7 @@ mod target;
 mod thin;
 mod transfer;
 mod tree;
+mod update;
 mod writer;
 
 pub use copy::{CreateOptions, Draft, create, create_with};
@@ -42,6 +43,7 @@ pub use tree::{
     Attempt, MOVED_TO, begin_storage_copy, copy_storage, discard_storage_copy, finish_storage_copy,
     resume_storage_copy,
 };
+pub use update::Updated;
 
 /// The progress of long work. Holes count as copied.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
