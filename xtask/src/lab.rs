@@ -34,6 +34,7 @@ Commands:
              [--keep]     leave it running in the background
              [--debian]   with the image for the step `vm NAME from a debian image`
              [--cloud]    with the image for `import cloud image NAME`, and the network `default`
+             [--libvirt]  with the host for `vm NAME under libvirt`; needs root
   run        Run scenarios: `run power-loss freeze-and-thaw`, `run FILE`, `run --standard`, `run --all`
              [--nodes N] [--storage nfs|ceph|own]  as for `up`
              [--json]     print what was measured
@@ -42,6 +43,7 @@ Commands:
   tests      Run the VMM's and the agent's KVM tests inside a host; `tests plug boot`
              runs those of these modules
              [--share 2/4]  only the second quarter of the modules
+             [--vlans]      instead, the tests of taps that need a kernel with VLAN filtering
   clusters   Run the cluster tests inside a host, minutes for each; takes modules, tests
              or `--share` in the same way
              [--real-kvm]   only those that the emulated KVM cannot run; also for `tests`
@@ -165,6 +167,7 @@ pub fn status_with(arguments: &[&str], released: Option<&Path>) -> Result<i32> {
         .env("BELLWETHER_LAB_LAYER", place.join("layer.ext4"))
         .env("BELLWETHER_LAB_DEBIAN_SCRIPT", root().join(RECIPE).join("debian.sh"))
         .env("BELLWETHER_LAB_CEPH_SCRIPT", root().join("tests/lab/ceph.sh"))
+        .env("BELLWETHER_LAB_LIBVIRT_SCRIPT", root().join("tests/lab/libvirt/run.sh"))
         .env("BELLWETHER_LAB_DIR", place.join("run"))
         .env("BELLWETHER_LAB_SCENARIOS", root().join("tests/lab/scenarios"))
         .status()

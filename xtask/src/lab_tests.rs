@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{env, fs};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use serde_json::{Value, json};
 
 use crate::cluster::build_guest;
@@ -32,6 +32,8 @@ enum Selection {
     Runnable,
     /// The tests that need a real KVM.
     RealKvm,
+    /// The tests that need a kernel with VLAN filtering.
+    Vlans,
 }
 
 /// The modules that do not run, and why.
@@ -52,14 +54,22 @@ pub fn list(place: &Path, kind: Kind, names: &[&str]) -> Result<PathBuf> {
     let mut environment = vec![format!("PATH={path}")];
     let (selection, names) = match names {
         ["--real-kvm", rest @ ..] => (Selection::RealKvm, rest),
+        ["--vlans", rest @ ..] => (Selection::Vlans, rest),
         _ => (Selection::Runnable, names),
     };
     let (clock, modules) = match kind {
-        Kind::Vms => ("real", modules_of(&build(&["hypervisor", "node-agent"])?, selection)?),
+        Kind::Vms if selection == Selection::Vlans => {
+            let modules = modules_of(&build(&["crates/networking/tap"], "lib")?, selection)?;
+            ensure!(!modules.is_empty(), "no test of taps needs VLAN filtering");
+            ("real", modules)
+        }
+        Kind::Vms => {
+            ("real", modules_of(&build(&["hypervisor", "node-agent"], "test")?, selection)?)
+        }
         Kind::None => ("instructions", Vec::new()),
         Kind::Clusters(profile) => {
             environment.push(format!("BELLWETHER_BIN_DIR={}", profile.directory().display()));
-            let modules = modules_of(&build(&["tests/cluster"])?, selection)?;
+            let modules = modules_of(&build(&["tests/cluster"], "test")?, selection)?;
             ("instructions", one_by_one(&modules))
         }
     };
@@ -146,6 +156,7 @@ fn modules_of(programs: &[Value], selection: Selection) -> Result<Vec<Value>> {
             match selection {
                 Selection::Runnable => needs.is_some() || !listed(&ignored).any(|it| it == *test),
                 Selection::RealKvm => needs.is_some_and(Prerequisite::is_real_kvm),
+                Selection::Vlans => needs.is_some_and(Prerequisite::is_vlan_filtering),
             }
         };
         modules.extend(by_module(program, listed(&all).filter(is_run))?);
@@ -176,22 +187,23 @@ fn by_module<'a>(program: &'a Value, tests: impl Iterator<Item = &'a str>) -> Re
     Ok(modules.into_iter().map(describe).collect())
 }
 
-/// Builds the tests, and returns where cargo put those of the packages in these directories.
-fn build(packages: &[&str]) -> Result<Vec<Value>> {
+/// Builds the tests, and returns where cargo put those of the packages in these directories. `target_kind` is `test`
+/// for integration tests, and `lib` for unit tests.
+fn build(packages: &[&str], target_kind: &str) -> Result<Vec<Value>> {
     let messages = output(suite::build_command().arg("--message-format=json"))?;
     let directories: Vec<PathBuf> = packages.iter().map(|name| root().join(name)).collect();
     let programs: Vec<Value> =
-        messages.lines().filter_map(|line| test_program(line, &directories)).collect();
+        messages.lines().filter_map(|line| test_program(line, &directories, target_kind)).collect();
     if programs.is_empty() { bail!("cargo reported no test program") } else { Ok(programs) }
 }
 
 /// Parses a line of cargo's output, if it describes a test program of one of these packages.
-fn test_program(line: &str, packages: &[PathBuf]) -> Option<Value> {
+fn test_program(line: &str, packages: &[PathBuf], target_kind: &str) -> Option<Value> {
     let message: Value = serde_json::from_str(line).ok()?;
     let path = message["executable"].as_str()?;
     let directory = Path::new(message["manifest_path"].as_str()?).parent()?;
     let is_test =
-        message["target"]["kind"][0] == "test" && packages.iter().any(|it| it == directory);
+        message["target"]["kind"][0] == target_kind && packages.iter().any(|it| it == directory);
     is_test
         .then(|| json!({ "name": message["target"]["name"], "path": path, "directory": directory }))
 }
@@ -252,11 +264,11 @@ mod tests {
             )
         };
         let packages = [PathBuf::from("/w/hypervisor")];
-        let found = test_program(&line("test"), &packages).unwrap();
+        let found = test_program(&line("test"), &packages, "test").unwrap();
         assert_eq!(found["directory"], "/w/hypervisor");
         assert_eq!(found["path"], "/w/target/debug/deps/boot-1");
-        assert!(test_program(&line("test"), &[PathBuf::from("/w/cli")]).is_none());
-        assert!(test_program(&line("bin"), &packages).is_none());
-        assert!(test_program("warning: something", &packages).is_none());
+        assert!(test_program(&line("test"), &[PathBuf::from("/w/cli")], "test").is_none());
+        assert!(test_program(&line("bin"), &packages, "test").is_none());
+        assert!(test_program("warning: something", &packages, "test").is_none());
     }
 }

@@ -28,6 +28,8 @@ enum Probe {
     RealKvm,
 }
 
+const VLAN_FILTERING: &str = "a kernel with VLAN filtering";
+
 static PREREQUISITES: [Prerequisite; 12] = [
     Prerequisite {
         name: "the right to mount",
@@ -35,7 +37,7 @@ static PREREQUISITES: [Prerequisite; 12] = [
     },
     Prerequisite { name: "root and loop devices", probe: Shell("test -w \"$(losetup --find)\"") },
     Prerequisite {
-        name: "a kernel with VLAN filtering",
+        name: VLAN_FILTERING,
         probe: Shell("unshare --map-root-user --net ip link add br0 type bridge vlan_filtering 1"),
     },
     Prerequisite {
@@ -80,6 +82,10 @@ static PREREQUISITES: [Prerequisite; 12] = [
 impl Prerequisite {
     pub fn is_real_kvm(&self) -> bool {
         self.probe == RealKvm
+    }
+
+    pub fn is_vlan_filtering(&self) -> bool {
+        self.name == VLAN_FILTERING
     }
 
     fn is_met(&self) -> bool {

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Makes the image of one of the lab's Debian guests, and prints its path:
+# Makes the image of one of the lab's Debian guests, or of its libvirt host, and prints its path:
 #
-#   debian.sh OUT workload|uefi|lean|cloud|database    ->  OUT/VARIANT-HASH.FORMAT
+#   debian.sh OUT workload|uefi|lean|static|cloud|database|libvirt    ->  OUT/VARIANT-HASH.FORMAT
 #
 # It is the disk of tests/linux/disk.sh with the files of debian/common and debian/VARIANT added, and is kept until
 # one of those changes.
@@ -13,10 +13,13 @@ case $variant in
 workload) format=qcow2 packages= ;;
 uefi) format=qcow2 packages=efibootmgr,mtools parts+=(debian/workload) ;;
 lean) format=qcow2 packages=iproute2 parts+=(debian/workload) ;;
+static) format=qcow2 packages=ifupdown,qemu-guest-agent parts=(debian/{common,workload,lean,static}) ;;
 # Raw, so that the hosts need no qemu-img to import it.
 cloud) format=raw packages=cloud-init,cloud-guest-utils,ifupdown,netbase,openssh-server,qemu-guest-agent,sudo ;;
 database) format=raw packages=postgresql,qemu-guest-agent ;;
-*) echo "the variants are workload, uefi, lean, cloud and database" >&2 && exit 2 ;;
+libvirt) format=raw parts=(debian/libvirt)
+    packages=libvirt-daemon-system,libvirt-clients,qemu-system-x86,qemu-utils,guestfish,busybox ;;
+*) echo "the variants are workload, uefi, lean, static, cloud, database and libvirt" >&2 && exit 2 ;;
 esac
 disk=../../linux/disk.sh
 cd "$here"

@@ -345,6 +345,11 @@ fn exported_disk(lab: &mut Lab, name: &str) -> Result<String> {
     if !has_second_storage(lab)? {
         return Ok(format!("{EXPORT}/{name}.raw"));
     }
+    reported_disk(lab, name)
+}
+
+/// The path on the storage host of the disk that `bell vm show` names.
+pub(crate) fn reported_disk(lab: &mut Lab, name: &str) -> Result<String> {
     let shown = vm(lab, name)?;
     let path = shown["spec"]["disks"][0]["path"].as_str().context("the VM has no disk")?;
     Ok(path.replace(STORAGE_PATH, EXPORT).replace(SECOND_PATH, &format!("{EXPORT}/{SECOND}")))

@@ -12,7 +12,9 @@ use anyhow::{Context, Result, bail};
 use crate::ceph::{Ceph, Storage};
 use crate::channel::{Channel, Recipients};
 use crate::console::Console;
+use crate::debian::Variant;
 use crate::fabric::{Direction, Fabric, Network, mac};
+use crate::libvirt::{self, LIBVIRT, Libvirt};
 use crate::listener::{self, HostChannels, Request};
 use crate::machine::{Clock, ExtraDisk, Image, Machine, Role, Spec, socket};
 use crate::monitor::Monitor;
@@ -36,6 +38,8 @@ const HANG_LIMIT: Duration = Duration::from_secs(3600);
 const CLOCK_LIMIT: Duration = Duration::from_secs(60);
 /// Storage for an imported image, a disk made from it, and the VM's state.
 const MIB_PER_GUEST_IMAGE: u64 = 2048;
+/// The memory that a node needs for the appliance of guestfish.
+const GUESTFISH_MIB: u32 = 768;
 
 /// The configuration of a lab.
 #[derive(Clone, Debug)]
@@ -49,12 +53,15 @@ pub struct Plan {
     pub directory: PathBuf,
     /// `tests/lab/ceph.sh`, if the storage is CephFS.
     pub ceph_script: Option<PathBuf>,
+    /// The files of the libvirt host, if the lab is to have one.
+    pub libvirt: Option<libvirt::Files>,
 }
 
 pub struct Lab {
     hosts: BTreeMap<String, Host>,
     fabric: Fabric,
     ceph: Option<Ceph>,
+    libvirt: Option<Libvirt>,
     storage: Storage,
     /// A directory with a short path, because the length of a socket's address is limited.
     sockets: PathBuf,
@@ -87,8 +94,15 @@ impl Lab {
             let directory = plan.directory.join("ceph");
             lab.ceph = Some(Ceph::start(script, &directory, &lab.fabric, &lab.sockets)?);
         }
+        if let Some(files) = &plan.libvirt {
+            let (layer, directory) = (&plan.image.layer, plan.directory.join(LIBVIRT));
+            lab.libvirt = Some(Libvirt::new(files, layer, directory, &lab.fabric, &lab.sockets)?);
+        }
         let mut storage = Spec::of(Role::Storage, STORAGE, 100);
         storage.disk_mib += MIB_PER_GUEST_IMAGE * plan.guest_images.len() as u64;
+        if plan.libvirt.is_some() {
+            storage.disk_mib += MIB_PER_GUEST_IMAGE;
+        }
         lab.add(plan, Spec { extra_disks: plan.guest_images.clone(), ..storage })?;
         for index in 1..=plan.nodes {
             let mut node = Spec::of(Role::Node, &format!("node{index}"), index);
@@ -99,6 +113,12 @@ impl Lab {
                 if plan.nodes == 1 {
                     node.clock = Clock::Instructions;
                 }
+            }
+            if let Some(files) = &plan.libvirt {
+                // The nodes take guestfish from the libvirt host's image.
+                let serial = Variant::Libvirt.name();
+                node.extra_disks.push(ExtraDisk { serial, path: files.root.clone() });
+                node.memory_mib += GUESTFISH_MIB;
             }
             lab.add(plan, node)?;
         }
@@ -123,6 +143,7 @@ impl Lab {
             hosts: BTreeMap::new(),
             fabric: Fabric::default(),
             ceph: None,
+            libvirt: None,
             storage: Storage::Nfs,
             sockets,
             directory: directory.to_owned(),
@@ -172,11 +193,14 @@ impl Lab {
         listener::announce(&self.directory, &socket)
     }
 
-    /// Marks the timeline and Ceph's logs for removal at exit. Call it when they are not needed for a diagnosis.
+    /// Marks the timeline and the logs of Ceph and libvirt for removal at exit. Call it when they are not needed for a diagnosis.
     pub fn forget_timeline(&self) {
         self.traces.add(self.timeline.path().to_owned());
         if let Some(ceph) = &self.ceph {
             self.traces.add(ceph.directory.clone());
+        }
+        if let Some(libvirt) = &self.libvirt {
+            self.traces.add(libvirt.directory.clone());
         }
     }
 
@@ -191,7 +215,13 @@ impl Lab {
         Ok(())
     }
 
-    /// All hosts, the storage host included.
+    pub fn libvirt(&mut self) -> Result<&mut Libvirt> {
+        self.libvirt
+            .as_mut()
+            .context("this lab has no libvirt host: stop it, and start it with `lab up --libvirt`")
+    }
+
+    /// All emulated hosts, the storage host included.
     pub fn hosts(&self) -> Vec<String> {
         self.hosts.keys().cloned().collect()
     }
@@ -384,6 +414,9 @@ impl Lab {
 
     /// Runs a program in a host, regardless of the state of its networks.
     pub fn exec(&self, host: &str, argv: &[&str], input: &str, limit: Duration) -> Result<Outcome> {
+        if let (LIBVIRT, Some(libvirt)) = (host, &self.libvirt) {
+            return libvirt.run(argv, input, limit);
+        }
         let host = self.hosts.get(host).with_context(|| no_such_host(host))?;
         host.channel.run(argv, input, limit)
     }
@@ -427,8 +460,9 @@ impl Drop for Lab {
         for host in self.hosts.values_mut() {
             let _ = host.machine.switch_off();
         }
-        // Stop Ceph before its directory is removed.
+        // Stop these before their directories are removed.
         self.ceph = None;
+        self.libvirt = None;
         self.traces.remove();
     }
 }

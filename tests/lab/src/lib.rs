@@ -9,6 +9,7 @@
 //!   fabric    <------- a cable per network -->  management, storage, guests
 //!   machine   -------- power, freeze -------->  the process itself
 //!   ceph      <------- storage network ------>  the kernel's CephFS client, with `--storage ceph`
+//!   libvirt   <------- management, guests --->  `bell` imports a guest from there
 //!   supply    <------- control channel -------  `fence_lab`, a fence agent: fence devices
 //! ```
 #![forbid(unsafe_code)]
@@ -23,9 +24,11 @@ pub mod fabric;
 pub mod failover;
 pub mod form;
 pub mod lab;
+pub mod libvirt;
 pub mod listener;
 pub mod machine;
 pub mod monitor;
+pub mod namespaces;
 pub mod programs;
 pub mod releases;
 pub mod scenario;

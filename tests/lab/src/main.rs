@@ -16,7 +16,7 @@ use bellwether_lab::listener::{Client, ClientRequest};
 use bellwether_lab::machine::{ExtraDisk, Image};
 use bellwether_lab::programs::{Program, Suite, TestHost};
 use bellwether_lab::scenario::{Library, Needs, Report, Runner, Scenario};
-use bellwether_lab::{client, form, shell};
+use bellwether_lab::{client, form, libvirt, shell};
 use clap::{Args, Parser, Subcommand};
 
 #[derive(Parser)]
@@ -37,6 +37,9 @@ struct Arguments {
     /// The script that runs Ceph.
     #[arg(long, env = "BELLWETHER_LAB_CEPH_SCRIPT", hide = true)]
     ceph_script: Option<PathBuf>,
+    /// The script that runs the libvirt host.
+    #[arg(long, env = "BELLWETHER_LAB_LIBVIRT_SCRIPT", hide = true)]
+    libvirt_script: Option<PathBuf>,
     /// Directory for disks and logs.
     #[arg(long, env = "BELLWETHER_LAB_DIR", hide = true)]
     directory: PathBuf,
@@ -77,6 +80,9 @@ enum Command {
         /// Provide the image for the step `vm NAME from a lean image`.
         #[arg(long)]
         lean: bool,
+        /// Provide the host for the step `vm NAME under libvirt`; it needs root.
+        #[arg(long)]
+        libvirt: bool,
         #[arg(long, hide = true, conflicts_with = "keep")]
         background: bool,
     },
@@ -175,7 +181,7 @@ fn main() -> ExitCode {
 fn run(arguments: &Arguments) -> Result<i32> {
     let directory = &arguments.directory;
     match &arguments.command {
-        Command::Up { shape, keep: true, debian, cloud, database, uefi, .. } => {
+        Command::Up { shape, keep: true, debian, cloud, database, uefi, lean, libvirt, .. } => {
             let count = shape.nodes.to_string();
             let mut words = vec!["up", "--background", "--nodes", &count];
             words.extend(["--storage", shape.storage.name()]);
@@ -183,11 +189,13 @@ fn run(arguments: &Arguments) -> Result<i32> {
             words.extend(cloud.then_some("--cloud"));
             words.extend(database.then_some("--database"));
             words.extend(uefi.then_some("--uefi"));
+            words.extend(lean.then_some("--lean"));
+            words.extend(libvirt.then_some("--libvirt"));
             client::start(directory, &words)?;
             println!("the lab is running in the background; `cargo xtask lab down` stops it");
             Ok(0)
         }
-        Command::Up { shape, debian, cloud, database, uefi, lean, background, .. } => {
+        Command::Up { shape, debian, cloud, database, uefi, lean, libvirt, background, .. } => {
             let images = [
                 debian.then_some(Variant::Workload),
                 cloud.then_some(Variant::Cloud),
@@ -195,7 +203,8 @@ fn run(arguments: &Arguments) -> Result<i32> {
                 uefi.then_some(Variant::Uefi),
                 lean.then_some(Variant::Lean),
             ];
-            let needs = Needs { images: images.into_iter().flatten().collect(), network: *cloud };
+            let images = images.into_iter().flatten().collect();
+            let needs = Needs { images, network: *cloud, libvirt: *libvirt };
             keep_up(up(arguments, *shape, &needs)?, *background)
         }
         Command::Scenarios => {
@@ -231,10 +240,12 @@ fn up(arguments: &Arguments, shape: Shape, needs: &Needs) -> Result<Lab> {
             Some(arguments.ceph_script.clone().context("start the lab with `cargo xtask lab`")?)
         }
     };
+    let libvirt = if needs.libvirt { Some(libvirt_files(arguments)?) } else { None };
     let mut lab = Lab::make(&Plan {
         storage: shape.storage,
         guest_images,
         ceph_script,
+        libvirt,
         ..plan(arguments, shape.nodes)
     })?;
     eprintln!("timeline of all hosts: {}", lab.timeline.path().display());
@@ -257,6 +268,14 @@ fn guest_image(arguments: &Arguments, variant: Variant) -> Result<ExtraDisk> {
     variant.ensure_image(script, arguments.directory.parent().unwrap_or(&arguments.directory))
 }
 
+fn libvirt_files(arguments: &Arguments) -> Result<libvirt::Files> {
+    Ok(libvirt::Files {
+        script: arguments.libvirt_script.clone().context("start the lab with `cargo xtask lab`")?,
+        root: guest_image(arguments, Variant::Libvirt)?.path,
+        guest: guest_image(arguments, Variant::Static)?.path,
+    })
+}
+
 fn plan(arguments: &Arguments, nodes: u8) -> Plan {
     // xtask passes the base image and the layer with our programs only to commands that boot hosts.
     let (bases, layer) = (arguments.image.clone(), arguments.layer.clone());
@@ -267,6 +286,7 @@ fn plan(arguments: &Arguments, nodes: u8) -> Plan {
         guest_images: Vec::new(),
         directory: arguments.directory.clone(),
         ceph_script: None,
+        libvirt: None,
         storage: Storage::Nfs,
     }
 }

@@ -1,6 +1,9 @@
 //! The protocol between the lab and its agent in a host: one JSON message per line, over a serial port that network
 //! faults do not affect.
 
+use std::os::unix::process::ExitStatusExt;
+use std::process::Output;
+
 use serde::{Deserialize, Serialize};
 
 /// The name of the serial port between the lab and its agent. Both ends use this name.
@@ -51,4 +54,15 @@ pub struct Outcome {
     pub code: i32,
     pub stdout: String,
     pub stderr: String,
+}
+
+impl From<Output> for Outcome {
+    fn from(output: Output) -> Self {
+        let status = output.status;
+        Self {
+            code: status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or(0)),
+            stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
+            stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
+        }
+    }
 }

@@ -12,9 +12,8 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{UnixListener, UnixStream};
-use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode, ExitStatus, Stdio};
+use std::process::{Command, ExitCode, Stdio};
 use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::Duration;
@@ -137,16 +136,7 @@ fn run(argv: &[String], input: &str, limit_ms: u64) -> Result<Outcome> {
         // The program need not read its input.
         let _ = stdin.write_all(input.as_bytes());
     }
-    let output = child.wait_with_output()?;
-    Ok(Outcome {
-        code: exit_code(output.status),
-        stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
-        stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
-    })
-}
-
-fn exit_code(status: ExitStatus) -> i32 {
-    status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or(0))
+    Ok(child.wait_with_output()?.into())
 }
 
 /// Follows the console of every VMM on this host.

@@ -17,20 +17,26 @@ pub enum Variant {
     Uefi,
     /// Like `Workload`, but with two vCPUs, without systemd, and with a timer that its host can slow down.
     Lean,
+    /// Like `Workload`, but without systemd. Its address is configured by the name that its NIC has under libvirt.
+    Static,
     /// Has cloud-init, an SSH server and the guest agent.
     Cloud,
     /// Runs PostgreSQL under load, and the guest agent with a freeze hook.
     Database,
+    /// Not a guest, but the root of the libvirt host. It also has guestfish.
+    Libvirt,
 }
 
 impl Variant {
-    const fn name(self) -> &'static str {
+    pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Workload => "workload",
             Self::Uefi => "uefi",
             Self::Lean => "lean",
             Self::Cloud => "cloud",
             Self::Database => "database",
+            Self::Static => "static",
+            Self::Libvirt => "libvirt",
         }
     }
 
@@ -42,6 +48,7 @@ impl Variant {
             Self::Lean => "--lean",
             Self::Cloud => "--cloud",
             Self::Database => "--database",
+            Self::Static | Self::Libvirt => "--libvirt",
         }
     }
 

@@ -32,14 +32,20 @@ const MAKE_BRIDGE: &str = "
 /// TCP connection.
 const START_PEER: &str = "ip address replace 10.72.0.100/24 dev eth2 && systemctl restart lab-peer";
 
-/// Imports the image onto the shared storage, and starts a VM that boots from it. Returns the VM's id.
-pub fn create_vm(lab: &mut Lab, name: &str, variant: Variant) -> Result<String> {
-    let from = any_well(lab)?;
-    let device = variant.device(lab)?;
+/// Starts the peer, and gives every node the bridge `br0` on the guests' network.
+pub fn prepare_network(lab: &Lab) -> Result<()> {
     lab.exec_ok(STORAGE, &["sh", "-c", START_PEER], COMMAND_TIMEOUT)?;
     for node in lab.nodes() {
         lab.exec_ok(&node, &["sh", "-c", MAKE_BRIDGE], COMMAND_TIMEOUT)?;
     }
+    Ok(())
+}
+
+/// Imports the image onto the shared storage, and starts a VM that boots from it. Returns the VM's id.
+pub fn create_vm(lab: &mut Lab, name: &str, variant: Variant) -> Result<String> {
+    let from = any_well(lab)?;
+    let device = variant.device(lab)?;
+    prepare_network(lab)?;
     // Run the import on the NFS server itself. On an emulated node, over the emulated network, it would take seven
     // minutes.
     let path = format!("/export/{name}.raw");
@@ -78,25 +84,23 @@ impl Disk {
     /// Checks the disk's file system, and reads the file to which the guest wrote its records. e2fsck cannot replay the
     /// journal of a file system that begins at an offset, so this first cuts the disk down to its partition. The disk
     /// no longer boots afterwards.
-    pub fn inspect(lab: &Lab, name: &str) -> Result<Self> {
-        let partition = format!("/export/{name}.raw");
+    pub fn inspect(lab: &Lab, path: &str) -> Result<Self> {
         // CephFS cannot collapse a range, so there the partition is copied.
         let cut = format!(
-            "fallocate --collapse-range --length {PARTITION_OFFSET} {partition} || {{ \
-             dd if={partition} of={partition}.cut bs={PARTITION_OFFSET} skip=1 conv=sparse && \
-             mv {partition}.cut {partition}; }}"
+            "fallocate --collapse-range --length {PARTITION_OFFSET} {path} || {{ \
+             dd if={path} of={path}.cut bs={PARTITION_OFFSET} skip=1 conv=sparse && \
+             mv {path}.cut {path}; }}"
         );
         lab.exec_ok(STORAGE, &["sh", "-c", &cut], IMPORT_TIMEOUT)?;
         // The guest was switched off with its file system mounted, so the journal is replayed first.
-        let fsck =
-            |options| lab.exec(STORAGE, &["e2fsck", options, &partition], "", COMMAND_TIMEOUT);
+        let fsck = |options| lab.exec(STORAGE, &["e2fsck", options, path], "", COMMAND_TIMEOUT);
         let (replay, check) = (fsck("-p")?, fsck("-fn")?);
         // In e2fsck(8), 1 is "corrected" and 4 is "errors left"; 8 and above mean that it could not do its work.
         for run in [&replay, &check] {
             ensure!(run.code < 8, "e2fsck exited with {}: {}", run.code, run.stderr.trim());
         }
         let damaged = [replay, check].into_iter().find(|run| run.code >= 4);
-        let read = ["debugfs", "-R", &format!("cat {RECORDS}"), &partition];
+        let read = ["debugfs", "-R", &format!("cat {RECORDS}"), path];
         Ok(Self {
             damage: damaged.map(|run| format!("its file system is damaged: {}", run.stdout.trim())),
             records: lab.exec_ok(STORAGE, &read, COMMAND_TIMEOUT)?,

@@ -115,6 +115,7 @@ impl Runner<'_> {
             Expectation::Silent { vm, host } => self.silent(vm, &self.name(host)?, within),
             Expectation::NeverRebooted { vm } => self.never_rebooted(vm),
             Expectation::KeepsConnection { vm } => self.keeps_connection(vm, within),
+            Expectation::WritesRecords { vm } => self.writes_records(vm, within),
             Expectation::RecoveredRecords { vm } => self.recovered_records(vm, within),
             Expectation::Jailed { vm } => self.jailed(vm),
             Expectation::Restarted { vm } => self.restarted(vm, within),

@@ -7,6 +7,7 @@ mod debian;
 mod expect;
 mod fencing;
 mod library;
+mod libvirt;
 mod needs;
 mod parse;
 mod run;

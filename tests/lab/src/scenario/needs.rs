@@ -10,6 +10,7 @@ pub struct Needs {
     pub images: BTreeSet<Variant>,
     /// Whether `bell setup` is to create the network `default`.
     pub network: bool,
+    pub libvirt: bool,
 }
 
 impl Needs {
@@ -17,6 +18,7 @@ impl Needs {
     /// with one only if the first scenario asks for it.
     pub fn of(scenarios: &[Scenario]) -> Self {
         let lines = scenarios.iter().flat_map(|scenario| &scenario.lines);
+        let libvirt = lines.clone().any(|line| matches!(line.step, Step::LibvirtVm { .. }));
         let images = lines.filter_map(|line| match line.step {
             Step::DebianVm { variant, .. } => Some(variant),
             Step::CloudImage { .. } => Some(Variant::Cloud),
@@ -27,6 +29,7 @@ impl Needs {
         Self {
             images: images.collect(),
             network: first.any(|line| line.step == Step::DefaultNetwork),
+            libvirt,
         }
     }
 }
@@ -45,9 +48,19 @@ mod tests {
         let needs = |names: &[&str]| {
             Needs::of(&names.iter().map(|name| library.find(name).unwrap()).collect::<Vec<_>>())
         };
-        assert_eq!(needs(&["power-loss"]), Needs { images: [].into(), network: false });
-        assert_eq!(needs(&["first-vm"]), Needs { images: [Variant::Cloud].into(), network: true });
+        assert_eq!(
+            needs(&["power-loss"]),
+            Needs { images: [].into(), network: false, libvirt: false }
+        );
+        assert_eq!(
+            needs(&["first-vm"]),
+            Needs { images: [Variant::Cloud].into(), network: true, libvirt: false }
+        );
+        assert!(needs(&["import-warm"]).libvirt);
         let both = [Variant::Workload, Variant::Cloud].into();
-        assert_eq!(needs(&["debian", "first-vm"]), Needs { images: both, network: false });
+        assert_eq!(
+            needs(&["debian", "first-vm"]),
+            Needs { images: both, network: false, libvirt: false }
+        );
     }
 }

@@ -33,6 +33,8 @@ pub enum Step {
     Only { storage: Storage, step: Box<Step> },
     Vm { vm: String, node: Option<String>, form: VmForm },
     DebianVm { vm: String, variant: Variant },
+    LibvirtVm { vm: String },
+    FollowImported { vm: String },
     DatabaseVm { vm: String },
     BackUp { vm: String, consistency: String, method: String },
     Fsck { vm: String },
@@ -222,6 +224,10 @@ pub enum Expectation {
     KeepsConnection {
         vm: String,
     },
+    /// The Debian guest sends new records.
+    WritesRecords {
+        vm: String,
+    },
     /// The Debian guest has booted again, and has found every record that it had flushed.
     RecoveredRecords {
         vm: String,
@@ -308,6 +314,8 @@ impl Step {
                 Self::DebianVm { vm: host(vm), variant: Variant::Lean }
             }
             ["vm", vm, "from", "a", "database", "image"] => Self::DatabaseVm { vm: host(vm) },
+            ["vm", vm, "under", "libvirt"] => Self::LibvirtVm { vm: host(vm) },
+            ["follow", "imported", "vm", vm] => Self::FollowImported { vm: host(vm) },
             ["back", "up", vm, "as", level, "by", method] => {
                 Self::BackUp { vm: host(vm), consistency: host(level), method: host(method) }
             }
@@ -458,6 +466,7 @@ impl Expectation {
             ["vm", vm, "keeps", "ticking"] => Self::KeepsTicking { vm: owned(vm) },
             ["vm", vm, "silent", "on", host] => Self::Silent { vm: owned(vm), host: owned(host) },
             ["vm", vm, "keeps", "its", "connection"] => Self::KeepsConnection { vm: owned(vm) },
+            ["vm", vm, "writes", "records"] => Self::WritesRecords { vm: owned(vm) },
             ["vm", vm, "recovered", "its", "records"] => Self::RecoveredRecords { vm: owned(vm) },
             ["vm", vm, "jailed"] => Self::Jailed { vm: owned(vm) },
             ["vm", vm, "restarted"] => Self::Restarted { vm: owned(vm) },

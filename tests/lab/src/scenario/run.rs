@@ -67,6 +67,10 @@ pub struct Runner<'a> {
     pub(super) vms: BTreeMap<String, OwnVm>,
     /// The VM that runs Debian instead of the test guest, if any.
     pub(super) debian_vm: Option<String>,
+    /// Whether that VM has come from libvirt, so that the cluster has chosen its disk's path.
+    pub(super) is_debian_imported: bool,
+    /// How many of its boots `recovered its records` has checked.
+    pub(super) checked_boots: usize,
     pub(super) cloud: CloudState,
     pub(super) names: BTreeMap<String, String>,
     pub(super) first_fault: Option<Duration>,
@@ -87,6 +91,8 @@ impl<'a> Runner<'a> {
             lab,
             vms,
             debian_vm: None,
+            is_debian_imported: false,
+            checked_boots: 0,
             cloud: CloudState::default(),
             names,
             first_fault: None,
@@ -177,6 +183,9 @@ impl<'a> Runner<'a> {
 
     fn heal(&mut self, vms: &[String]) -> Result<()> {
         self.lab.note("settle: heal everything");
+        if let Ok(libvirt) = self.lab.libvirt() {
+            libvirt.stop();
+        }
         self.lab.heal_all()?;
         self.undo()?;
         cluster::await_online(self.lab, self.lab.nodes().len(), SETTLE)?;
@@ -286,6 +295,8 @@ impl Step {
             self,
             Self::Vm { .. }
                 | Self::DebianVm { .. }
+                | Self::LibvirtVm { .. }
+                | Self::FollowImported { .. }
                 | Self::DatabaseVm { .. }
                 | Self::BackUp { .. }
                 | Self::Fsck { .. }

@@ -43,6 +43,8 @@ impl Runner<'_> {
             Step::Only { .. } => step.on(storage).map_or(Ok(()), |step| self.step(step)),
             Step::Vm { vm, node, form } => self.vm(vm, node.as_deref(), *form),
             Step::DebianVm { vm, variant } => self.debian_vm(vm, *variant),
+            Step::LibvirtVm { vm } => self.libvirt_vm(vm),
+            Step::FollowImported { vm } => self.follow_imported(vm),
             Step::DatabaseVm { vm } => self.database_vm(vm),
             Step::BackUp { vm, consistency, method } => self.back_up(vm, consistency, method),
             Step::Fsck { vm } => self.fsck(vm),
