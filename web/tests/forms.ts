@@ -1,7 +1,7 @@
 // The steps of `console.test.ts` about forms: wrong fields, new VMs, choosing among many VMs, and the manual.
 
 import assert from 'node:assert/strict';
-import type { Page } from 'playwright-core';
+import type { Locator, Page } from 'playwright-core';
 import {
   button,
   dialog,
@@ -31,11 +31,12 @@ async function policy(): Promise<Policy> {
   return JSON.parse(await bell('-o', 'json', 'backup', 'policy', 'show', 'wide')) as Policy;
 }
 
-/** Submits the dialog, and checks that the refusal marks and focuses only the field with this label. */
-async function refused(page: Page, action: string, path: string, label: string): Promise<void> {
+/** Submits the dialog, and checks that the refusal marks and focuses only the field with this label, or this control. */
+export async function refused(page: Page, action: string, path: string, label: string | Locator): Promise<void> {
   expectedRefusals.push(path);
   await button(dialog(page), action).click();
-  await field(dialog(page), label).and(page.locator('[aria-invalid=true]:focus')).waitFor();
+  const control = typeof label === 'string' ? field(dialog(page), label) : label;
+  await control.and(page.locator('[aria-invalid=true]:focus')).waitFor();
   assert.equal(await page.locator('[aria-invalid]').count(), 1);
   assert.doesNotMatch(await dialog(page).getByRole('alert').innerText(), /openapi/i);
 }
@@ -117,6 +118,30 @@ export function fillInForms(page: Page): void {
     await bell('vm', 'delete', ...names, '--yes');
     await bell('vm', 'delete', 'blank', '--delete-disks', '--yes');
     await bell('pool', 'delete', 'lab', '--yes');
+  });
+
+  step('an error about a tier of a recovery plan marks the field of that tier', async () => {
+    const ofTier = (label: string, index: number) => field(dialog(page), label).nth(index);
+    const marks = (label: string, index: number) => refused(page, 'Save', '/recovery-plans/all', ofTier(label, index));
+    await visit(page, '/plans');
+    await button(page, 'Create plan').first().click();
+    await field(page, 'Name').fill('all');
+    await button(page, 'Add tier').click();
+    await ofTier('VMs', 0).fill('db,');
+    await ofTier('VMs', 1).fill('app,');
+    await ofTier('Name of the tier', 1).fill('a b');
+    await marks('Name of the tier', 1);
+    await ofTier('Name of the tier', 1).fill('front');
+    await ofTier('Health gate', 1).fill('soon');
+    await marks('Health gate', 1);
+    await button(page, 'Start tier 2 earlier').click();
+    await ofTier('Health gate', 0).and(page.locator('[aria-invalid=true]')).waitFor();
+    await ofTier('Health gate', 0).fill('');
+    await ofTier('Timeout (seconds)', 1).fill('999999');
+    await marks('Timeout (seconds)', 1);
+    await ofTier('Timeout (seconds)', 1).fill('');
+    await marks('VMs', 0);
+    await submit(page, 'Cancel');
   });
 
   step('the controller serves the manual, with its anchors and its style', async () => {

@@ -74,6 +74,11 @@ pub enum Detail {
     UnreadableRecord,
     /// The name of the request's field that is wrong.
     Field(&'static str),
+    /// The wrong field is within this item of a list of the request.
+    Item {
+        list: &'static str,
+        index: usize,
+    },
 }
 
 macro_rules! constructors {
@@ -129,6 +134,27 @@ impl Error {
         self.with_detail(Detail::Field(field))
     }
 
+    /// Says that the error, and the field that it names so far, is about one item of a list.
+    pub fn in_item(self, list: &'static str, index: usize) -> Self {
+        self.with_detail(Detail::Item { list, index })
+    }
+
+    /// The path of the request's field that is wrong, such as `tiers.0.gate`.
+    pub fn field(&self) -> Option<String> {
+        let mut path = None;
+        for detail in &self.details {
+            path = match (*detail, path) {
+                (Detail::Field(field), _) => Some(field.to_owned()),
+                (Detail::Item { list, index }, Some(rest)) => {
+                    Some(format!("{list}.{index}.{rest}"))
+                }
+                (Detail::Item { list, index }, None) => Some(format!("{list}.{index}")),
+                (_, path) => path,
+            };
+        }
+        path
+    }
+
     /// Replaces the message and drops the cause, which could repeat it. The kind and the details stay.
     pub fn with_message(self, message: String) -> Self {
         let received = self.received.map(|status| {
@@ -161,7 +187,7 @@ impl Error {
         let (metadata, word) = (status.metadata_mut(), AsciiMetadataValue::from_static);
         for detail in &self.details {
             match *detail {
-                Detail::NotStarted => {}
+                Detail::NotStarted | Detail::Field(_) | Detail::Item { .. } => {}
                 Detail::SeveralProblems => {
                     metadata.insert(REMEDY_HEADER, word("correct each of these problems"));
                 }
@@ -175,10 +201,10 @@ impl Error {
                 Detail::UnreadableRecord => {
                     metadata.insert(UNREADABLE_KEY, word("true"));
                 }
-                Detail::Field(field) => {
-                    metadata.insert(FIELD_HEADER, word(field));
-                }
             }
+        }
+        if let Some(Ok(path)) = self.field().map(AsciiMetadataValue::try_from) {
+            metadata.insert(FIELD_HEADER, path);
         }
         status
     }

@@ -17,12 +17,20 @@ fn new_vm(pointer: &str, value: Value) -> Value {
     request
 }
 
+/// A recovery plan whose second tier has `value` in `field`.
+fn second_tier(field: &str, value: Value) -> Value {
+    let mut plan = json!({"tiers": [{"vms": ["db"]}, {"vms": ["app"]}]});
+    plan["tiers"][1][field] = value;
+    plan
+}
+
 #[tokio::test]
 async fn in_process_every_controller_names_the_wrong_field() -> Result<()> {
     let cluster = start_in_process(3).await?;
     run(cluster.bell(), "vm create web --memory 64M --kernel /k").await?;
     let token = cluster.token("script", "admin").await?;
     let (provision, policy) = ("POST /provision", "PUT /backup-policies/nightly");
+    let plan = "PUT /recovery-plans/all";
     let cases = [
         (provision, new_vm("/vm/spec/name", json!("web")), "name"),
         (provision, new_vm("/vm/spec/name", json!("a b")), "name"),
@@ -39,6 +47,12 @@ async fn in_process_every_controller_names_the_wrong_field() -> Result<()> {
         ),
         (policy, json!({"schedule": "often"}), "schedule"),
         (policy, json!({"schedule": "@daily", "vms": ["gone"]}), "vms"),
+        (plan, second_tier("name", json!("a b")), "tiers.1.name"),
+        (plan, second_tier("vms", json!([])), "tiers.1.vms"),
+        (plan, second_tier("gate", json!("a b=c")), "tiers.1.gate"),
+        (plan, second_tier("gate_timeout_s", json!(999_999)), "tiers.1.gate_timeout_s"),
+        (plan, second_tier("gate", json!("heartbeat")), "tiers.0.vms"),
+        (plan, json!({"drill_schedule": "often"}), "drill_schedule"),
         ("POST /networks", json!({"name": "a b", "kind": "bridge", "bridge": "br0"}), "name"),
         ("POST /users", json!({"name": "ann", "password": "short"}), "password"),
         (

@@ -14,6 +14,12 @@ export class ApiError extends Error {
   get outage(): boolean {
     return this.code === 'unreachable' || this.code === 'no_quorum';
   }
+
+  /** Whether `field` is a part of the wrong field's path, such as `gate` or `0.gate`. A leading dot means its start. */
+  blames(field: string): boolean {
+    const path = `.${this.field}.`;
+    return field.startsWith('.') ? path.startsWith(`${field}.`) : path.includes(`.${field}.`);
+  }
 }
 
 export function unreachable(method = 'GET'): ApiError {

@@ -53,7 +53,7 @@ export const FormError = createContext<{ error?: ApiError; id?: string }>({});
 function useBlame(field: string | undefined) {
   const { error, id } = useContext(FormError);
   const [answered, setAnswered] = useState<ApiError>();
-  const isBlamed = !!field && error !== answered && error?.field.split('.').includes(field);
+  const isBlamed = !!field && error !== answered && error?.blames(field);
   return {
     blame: isBlamed ? { 'aria-invalid': true, 'aria-describedby': id } : undefined,
     edits: {

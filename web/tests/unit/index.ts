@@ -1,4 +1,5 @@
 import './coverage.test';
+import './error.test';
 import './import.test';
 import './manual.test';
 import './places.test';

@@ -17,7 +17,7 @@ use prost::Message;
 use super::gate::Gate;
 use crate::backup::schedule;
 use crate::base::commit::refusal;
-use crate::base::error::Error;
+use crate::base::error::{Error, in_field};
 
 const TIERS_MAX: usize = 20;
 const VMS_MAX: usize = 500;
@@ -160,48 +160,53 @@ pub fn normalized(mut plan: v1::RecoveryPlan) -> v1::RecoveryPlan {
 }
 
 pub fn check_schedule(plan: &v1::RecoveryPlan, now_ms: u64) -> Result<(), Error> {
-    let zone = schedule::time_zone(&plan.time_zone)?;
+    let zone = schedule::time_zone(&plan.time_zone).map_err(in_field("time_zone"))?;
     match plan.drill_schedule.as_str() {
         "" => Ok(()),
-        drills => schedule::check(drills, &zone, now_ms),
+        drills => schedule::check(drills, &zone, now_ms).map_err(in_field("drill_schedule")),
     }
 }
 
 /// Validates everything in a new plan except its schedule.
 pub fn check(state: &State, plan: &v1::RecoveryPlan) -> Result<(), Error> {
     let resolved = resolve(state, plan)?;
-    if let Some((.., error)) = resolved.missing.first() {
-        return Err(error.clone());
+    if let Some((_, tier, error)) = resolved.missing.first() {
+        return Err(in_vms_of(*tier, error.clone()));
     }
     if let Some((vm, group)) = resolved.unlisted.first() {
-        return invalid(format!(
+        let text = format!(
             "the plan has only a part of consistency group {group}; add VM {vm} to one of its tiers"
-        ));
+        );
+        // The unlisted VMs are the last members.
+        let tier = resolved.members[resolved.members.len() - resolved.unlisted.len()].tier;
+        return Err(in_vms_of(tier, Error::invalid(text)));
     }
+    check_networks(state, plan).map_err(in_field("networks"))?;
+    check_addresses(state, plan, &resolved.members).map_err(in_field("addresses"))
+}
+
+fn in_vms_of(tier: usize, error: Error) -> Error {
+    error.with_field("vms").in_item("tiers", tier)
+}
+
+fn check_networks(state: &State, plan: &v1::RecoveryPlan) -> Result<(), Error> {
     for (theirs, ours) in &plan.networks {
         check_name("network", theirs).map_err(refusal)?;
         check_name("network", ours).map_err(refusal)?;
         state.network(ours).map_err(refusal)?;
     }
-    check_addresses(state, plan, &resolved.members)
+    Ok(())
 }
 
 /// Resolves the VM names of a plan. A name that no longer resolves, because its VM was changed or removed since the
 /// plan was set, is listed in `missing`. The other VMs are still resolved.
 pub fn resolve(state: &State, plan: &v1::RecoveryPlan) -> Result<Resolved, Error> {
-    check_name("recovery plan", &plan.name).map_err(refusal)?;
+    check_name("recovery plan", &plan.name).map_err(refusal).map_err(in_field("name"))?;
     check_size(plan)?;
     let mut resolved = Resolved::default();
     for (index, tier) in plan.tiers.iter().enumerate() {
-        check_name("tier", &tier.name).map_err(refusal)?;
-        if resolved.tiers.iter().any(|it| it.name == tier.name) {
-            return invalid(format!("two tiers are named {}; rename one", tier.name));
-        }
-        if tier.vms.is_empty() {
-            return invalid(format!("tier {} has no VMs; add some, or remove it", tier.name));
-        }
-        let gate = Gate::parse(&tier.gate, tier.gate_timeout_s)?;
-        resolved.tiers.push(Tier { name: tier.name.clone(), gate });
+        let parsed = parse_tier(tier, &resolved.tiers);
+        resolved.tiers.push(parsed.map_err(|error| error.in_item("tiers", index))?);
         for given in &tier.vms {
             let (replication, id) = match find_vm(state, given) {
                 Ok(found) => found,
@@ -212,7 +217,8 @@ pub fn resolve(state: &State, plan: &v1::RecoveryPlan) -> Result<Resolved, Error
             };
             let name = state.replicated_name(id).unwrap_or(given).to_owned();
             if resolved.members.iter().any(|it| it.id == id) {
-                return invalid(format!("VM {name} is in the plan twice; list it in one tier"));
+                let text = format!("VM {name} is in the plan twice; list it in one tier");
+                return Err(in_vms_of(index, Error::invalid(text)));
             }
             let key = replication.id.clone();
             resolved
@@ -224,6 +230,20 @@ pub fn resolve(state: &State, plan: &v1::RecoveryPlan) -> Result<Resolved, Error
     }
     resolved.add_unlisted();
     Ok(resolved)
+}
+
+fn parse_tier(tier: &v1::RecoveryTier, earlier: &[Tier]) -> Result<Tier, Error> {
+    let name = &tier.name;
+    check_name("tier", name).map_err(refusal).map_err(in_field("name"))?;
+    if earlier.iter().any(|it| it.name == *name) {
+        let text = format!("two tiers are named {name}; rename one");
+        return Err(Error::invalid(text).with_field("name"));
+    }
+    if tier.vms.is_empty() {
+        let text = format!("tier {name} has no VMs; add some, or remove it");
+        return Err(Error::invalid(text).with_field("vms"));
+    }
+    Ok(Tier { name: name.clone(), gate: Gate::parse(&tier.gate, tier.gate_timeout_s)? })
 }
 
 fn invalid<T>(text: String) -> Result<T, Error> {
@@ -371,6 +391,18 @@ mod tests {
         assert_refused(&state, &plan(&[&"web ".repeat(501)]), "501 VMs");
         add_replica(&mut state, "other", &[(4, "web")]);
         assert_refused(&state, &plan(&["web"]), "SITE/NAME");
+    }
+
+    #[test]
+    fn an_error_names_its_tier_and_its_field() {
+        let field = |plan: v1::RecoveryPlan| check(&state(), &plan).unwrap_err().field().unwrap();
+        assert_eq!(field(plan(&["web", ""])), "tiers.1.vms");
+        assert_eq!(field(plan(&["web", "wbe"])), "tiers.1.vms");
+        assert_eq!(field(plan(&["web", "web"])), "tiers.1.vms");
+        assert_eq!(field(plan(&["db", "web"])), "tiers.0.vms");
+        let mut twins = plan(&["web", "db app"]);
+        twins.tiers[1].name = "1".into();
+        assert_eq!(field(twins), "tiers.1.name");
     }
 
     #[test]

@@ -13,7 +13,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::base::commit::{commit, refusal};
 use crate::base::controller::Controller;
-use crate::base::error::Error;
+use crate::base::error::{Error, in_field};
 
 const TIMEOUT_S_DEFAULT: u64 = 300;
 const TIMEOUT_S_MAX: u64 = 86_400;
@@ -50,20 +50,23 @@ impl Gate {
                 let set_values = [(key.to_owned(), value.to_owned())].into();
                 Profile::default()
                     .edited(Edit { set_values, ..Edit::default() })
-                    .map_err(refusal)?;
+                    .map_err(refusal)
+                    .map_err(in_field("gate"))?;
                 Condition::Value(key.into(), value.into())
             }
             _ => {
                 return Err(Error::invalid(format!(
                     "`{}` is not a gate; give started, heartbeat or KEY=VALUE",
                     excerpt(text)
-                )));
+                ))
+                .with_field("gate"));
             }
         };
         match timeout_s {
             0 => Ok(Self { condition, timeout_s: TIMEOUT_S_DEFAULT }),
             1..=TIMEOUT_S_MAX => Ok(Self { condition, timeout_s }),
-            _ => Err(Error::invalid("a gate's timeout can be at most a day")),
+            _ => Err(Error::invalid("a gate's timeout can be at most a day")
+                .with_field("gate_timeout_s")),
         }
     }
 

@@ -103,6 +103,8 @@ export function EditPlan({ plan, others }: { plan?: Plan; others: string[] }) {
     time_zone: plan?.time_zone ?? '',
   });
   const [tiers, setTiers] = useState(() => plan?.tiers.map(draft) ?? [draft()]);
+  // An error gives the position that a tier had in the request. The user may have moved the tier since.
+  const [sent, setSent] = useState<number[]>([]);
   const replicas = useQuery(() => ok(api.GET('/replications')), [], { live: false }).data?.replications.filter(
     (it) => it.role === 'replica',
   );
@@ -110,8 +112,9 @@ export function EditPlan({ plan, others }: { plan?: Plan; others: string[] }) {
   const left = replicas?.flatMap((it) => it.vms).filter((vm) => !planned.has(vm)) ?? [];
   const { name, ...rest } = values;
   const taken = others.includes(name);
-  const save = () =>
-    api.PUT('/recovery-plans/{name}', {
+  const save = () => {
+    setSent(tiers.map((it) => it.id));
+    return api.PUT('/recovery-plans/{name}', {
       params: { path: { name } },
       body: {
         ...rest,
@@ -120,6 +123,7 @@ export function EditPlan({ plan, others }: { plan?: Plan; others: string[] }) {
         tiers: tiers.map(({ name, vms, gate, gate_timeout_s }) => ({ name, vms, gate, gate_timeout_s })),
       },
     });
+  };
   return (
     <FormDialog
       wide
@@ -128,9 +132,17 @@ export function EditPlan({ plan, others }: { plan?: Plan; others: string[] }) {
       disabled={taken}
       onSubmit={save}
     >
-      <NameField fixed={!!plan} taken={taken} {...bind('name')} />
+      <NameField fixed={!!plan} taken={taken} {...bind('name')} field=".name" />
       {tiers.map((tier, index) => (
-        <TierFields key={tier.id} tier={tier} index={index} tiers={tiers} setTiers={setTiers} left={left} />
+        <TierFields
+          key={tier.id}
+          tier={tier}
+          field={`tiers.${sent.indexOf(tier.id)}`}
+          index={index}
+          tiers={tiers}
+          setTiers={setTiers}
+          left={left}
+        />
       ))}
       <div class="row">
         <Button small icon="plus" onClick={() => setTiers([...tiers, draft()])}>
@@ -155,6 +167,7 @@ export function EditPlan({ plan, others }: { plan?: Plan; others: string[] }) {
 
 function TierFields({
   tier,
+  field,
   index,
   tiers,
   setTiers,
@@ -163,11 +176,14 @@ function TierFields({
   /** The replicas that are in no tier. */
   left: string[];
   tier: Tier;
+  /** Its path in the request. */
+  field: string;
   index: number;
   tiers: Tier[];
   setTiers: (tiers: Tier[]) => void;
 }) {
   const bind = <Key extends keyof Tier>(key: Key) => ({
+    field: `${field}.${key}`,
     value: tier[key],
     onChange: (value: Tier[Key]) => setTiers(tiers.with(index, { ...tier, [key]: value })),
   });

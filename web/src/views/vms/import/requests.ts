@@ -51,8 +51,8 @@ async function plan(candidate: Candidate, settings: Settings, signal: AbortSigna
 }
 
 /** Whether an error is about what all VMs share. */
-export function isCommon({ code, field }: ApiError): boolean {
-  return COMMON_CODES.includes(code) || field.split('.').some((it) => COMMON_FIELDS.includes(it));
+export function isCommon(error: ApiError): boolean {
+  return COMMON_CODES.includes(error.code) || COMMON_FIELDS.some((it) => error.blames(it));
 }
 
 /** Gives each VM a plan or an error, and waits through an outage. It ends early if `onPlanned` throws. */
