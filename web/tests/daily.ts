@@ -18,6 +18,7 @@ import {
   visit,
 } from './browser.js';
 import { bell, eventually, setting } from './cluster.js';
+import { refused } from './forms.js';
 
 const VMS = ['app-1', 'app-2', 'app-10'];
 
@@ -71,12 +72,16 @@ function actOnSeveral(page: Page): void {
     await field(page, 'Select all on this page').check();
 
     await button(page, 'Tag…').click();
+    await field(page, 'Add tags').fill('no tag');
+    await refused(page, 'Save', '/profile', 'Add tags');
     await field(page, 'Add tags').fill('tier=web');
     await field(page, 'old').check();
     assert.deepEqual(await inaccessible(page), []);
     await submit(page, 'Save');
     await toast(page, 'Tag: done for 3 VMs').waitFor();
     await button(page, 'Checkpoint…').click();
+    await field(page, 'Name').fill('be fore');
+    await refused(page, 'Take checkpoint', '/disk-checkpoints', 'Name');
     await field(page, 'Name').fill('before');
     await submit(page, 'Take checkpoint');
     await toast(page, 'Checkpoint: done for 3 VMs').waitFor();

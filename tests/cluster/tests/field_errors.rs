@@ -53,6 +53,7 @@ async fn in_process_every_controller_names_the_wrong_field() -> Result<()> {
         (plan, second_tier("gate_timeout_s", json!(999_999)), "tiers.1.gate_timeout_s"),
         (plan, second_tier("gate", json!("heartbeat")), "tiers.0.vms"),
         (plan, json!({"drill_schedule": "often"}), "drill_schedule"),
+        ("POST /vms/web/disk-checkpoints", json!({"name": "a b"}), "name"),
         ("POST /networks", json!({"name": "a b", "kind": "bridge", "bridge": "br0"}), "name"),
         ("POST /users", json!({"name": "ann", "password": "short"}), "password"),
         (

@@ -23,6 +23,9 @@ async function answer(request: Request, init?: RequestInit): Promise<Response> {
 Object.assign(globalThis, {
   fetch: answer,
   addEventListener: () => undefined,
+  location: { pathname: '/', search: '' },
+  // The timer that keeps relative times current would keep the process alive.
+  setInterval: () => undefined,
   Request: class extends Request {
     constructor(path: string, init?: RequestInit) {
       super(`https://console.invalid${path}`, init);
@@ -48,6 +51,7 @@ const { send } = await import('../../src/api/client');
 const { runTask } = await import('../../src/api/task');
 const { runWork, works } = await import('../../src/state/work');
 const { resumeKey, upload } = await import('../../src/views/images/upload');
+const { forEachNamed } = await import('../../src/views/vms/bulk');
 // Retries do not wait.
 Object.assign(globalThis, { setTimeout: (run: () => void) => setImmediate(run) });
 
@@ -201,3 +205,23 @@ scripted(
     await assert.rejects(change(), { code: 'no_quorum' }).finally(() => clock.mock.restore());
   },
 );
+
+function tag(): Promise<void> {
+  const run = async (vm: string) => void (await send(new Request(`/api/v1/vms/${vm}`, { method: 'PATCH' })));
+  return forEachNamed({ action: 'Tag', vms: ['a', 'b'], run, typed: ['set_tags'] }, String);
+}
+
+scripted(
+  'an invalid field that all VMs share is refused once',
+  [Response.json({ error: { code: 'invalid_argument', field: 'set_tags' } }, { status: 400 })],
+  async () => {
+    await assert.rejects(tag(), { field: 'set_tags' });
+    assert.deepEqual(lines(), ['PATCH /vms/a']);
+  },
+);
+
+scripted('another refusal of the first VM stops no other', [refusal('not_found'), Response.json({})], async () => {
+  await tag();
+  while (works.get()[0]?.outcome === 'running') await new Promise(setImmediate);
+  assert.deepEqual([lines(), works.get()[0]?.error], [['PATCH /vms/a', 'PATCH /vms/b'], 'not done for 1 of 2 VMs']);
+});

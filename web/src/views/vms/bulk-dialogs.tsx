@@ -27,7 +27,7 @@ export function TagVms({ vms }: { vms: Vm[] }) {
       title={`Tag ${subject(vms)}`}
       action="Save"
       disabled={!values.add.trim() && values.remove.length === 0}
-      onSubmit={() => forEach({ action: 'Tag', vms, run })}
+      onSubmit={() => forEach({ action: 'Tag', vms, run, typed: ['set_tags'] })}
     >
       <Names vms={vms} />
       <TextArea

@@ -20,8 +20,13 @@ export interface Bulk<Item = Vm> {
   /** What is done, such as `Start`. */
   action: string;
   vms: Item[];
-  /** The request for one VM. If its reply names a task, that task decides the outcome. */
-  run: (vm: Item, signal: AbortSignal) => Promise<{ task?: number } | void>;
+  /**
+   * The request for one VM. If its reply names a task, that task decides the outcome. Long work calls `accepted` once
+   * it has begun.
+   */
+  run: (vm: Item, signal: AbortSignal, accepted: () => void) => Promise<{ task?: number } | void>;
+  /** The fields that the user has typed for all VMs. If the first request finds one invalid, no other is sent. */
+  typed?: string[];
   /** For requests that depend on each other. */
   inTurn?: boolean;
   /** Runs after the last request, whatever the outcome. */
@@ -45,13 +50,14 @@ export function forEach(bulk: Bulk): Promise<void> {
 export async function forEachNamed<Item>(bulk: Bulk<Item>, name: (vm: Item) => string): Promise<void> {
   const { action, vms, run, afterwards } = bulk;
   if (vms.length === 1 && vms[0]) {
-    await run(vms[0], new AbortController().signal);
+    await run(vms[0], new AbortController().signal, ignore);
     return afterwards?.();
   }
+  const begun = await beginFirst(bulk);
   const subject = plural(vms.length, 'VM');
   const title = `${action}: ${subject}`;
   const work = async (signal: AbortSignal, report: Report) => {
-    const failures = await runAll(bulk, name, signal, report);
+    const failures = await runAll(begun, name, signal, report);
     afterwards?.();
     if (failures.length === 0) return toast(`${action}: done for ${subject}`);
     openDialog(<Failures title={title} failures={failures} total={vms.length} />);
@@ -59,7 +65,32 @@ export async function forEachNamed<Item>(bulk: Bulk<Item>, name: (vm: Item) => s
     throw new ApiError('partly', `not done for ${count(failures.length)} of ${subject}`);
   };
   // The task panel and the dialog have told of the failure.
-  runWork(title, work).catch(() => undefined);
+  runWork(title, work).catch(ignore);
+}
+
+function ignore(): void {}
+
+/** Sends the first request alone, and rejects if a typed field is invalid. The result does not send it again. */
+async function beginFirst<Item>(bulk: Bulk<Item>): Promise<Bulk<Item>> {
+  const { vms, run, typed } = bulk;
+  const first = vms[0];
+  if (!typed || !first) return bulk;
+  const abort = new AbortController();
+  let onAccepted = ignore;
+  const accepted = new Promise<void>((resolve) => (onAccepted = resolve));
+  const reply = run(first, abort.signal, onAccepted);
+  try {
+    await Promise.race([reply, accepted]);
+  } catch (thrown) {
+    const error = toApiError(thrown);
+    if (error.code === 'invalid_argument' && typed.some((it) => error.blames(it))) throw error;
+  }
+  const runOnce: typeof run = (vm, signal) => {
+    if (vm !== first) return run(vm, signal, ignore);
+    signal.addEventListener('abort', () => abort.abort());
+    return reply;
+  };
+  return { ...bulk, run: runOnce };
 }
 
 async function runAll<Item>(
@@ -95,7 +126,7 @@ async function runAll<Item>(
   };
   const send = async (vm: Item) => {
     try {
-      const task = (await run(vm, signal))?.task;
+      const task = (await run(vm, signal, ignore))?.task;
       if (task) tasks = tasks.then(() => follow(vm, task));
       else end(vm);
     } catch (thrown) {

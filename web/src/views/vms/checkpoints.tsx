@@ -95,14 +95,16 @@ export function TakeCheckpoint({ vms }: { vms: Vm[] }) {
   const { values, bind } = useForm({ copy: '', name: dateTime(Date.now()).replace(' ', '-').replaceAll(':', '') });
   const body = { name: values.name, thin: values.copy ? values.copy === 'thin' : null };
   const title = `Checkpoint ${subject(vms)}`;
-  const run = async (vm: Vm, signal: AbortSignal) => {
+  const run = async (vm: Vm, signal: AbortSignal, accepted: () => void) => {
     const request = { route: path`/vms/${vm.id}/disk-checkpoints`, body };
     if (isUp(vm)) {
       const reply = ok(api.POST('/vms/{vm}/checkpoints', { ...about(vm), body }));
+      await reply;
+      accepted();
       // Each one writes all of a guest's memory, so only a few run at a time.
-      await (vms.length === 1 ? reply : finished(reply, signal));
+      if (vms.length > 1) await finished(reply, signal);
     } else if (vms.length === 1) await startWork(title, request);
-    else await runTask(request, signal, () => undefined);
+    else await runTask(request, signal, accepted);
   };
   const hint = [
     vms.some(isUp) && 'A running VM keeps its memory and disks, and pauses briefly.',
@@ -111,7 +113,11 @@ export function TakeCheckpoint({ vms }: { vms: Vm[] }) {
     .filter(Boolean)
     .join(' ');
   return (
-    <FormDialog title={title} action="Take checkpoint" onSubmit={() => forEach({ action: 'Checkpoint', vms, run })}>
+    <FormDialog
+      title={title}
+      action="Take checkpoint"
+      onSubmit={() => forEach({ action: 'Checkpoint', vms, run, typed: ['name'] })}
+    >
       <Names vms={vms} />
       <TextField label="Name" hint={hint} required {...bind('name')} />
       <SelectField

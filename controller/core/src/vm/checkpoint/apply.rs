@@ -48,7 +48,7 @@ impl State {
         let by = request.actor();
         let name = if name.is_empty() { format!("checkpoint-{}", self.next_task) } else { name };
         if let Some(refusal) = refuse_name(&name) {
-            return Err(Rejection::invalid(refusal));
+            return Err(Rejection::invalid(refusal).with_field("name"));
         }
         let known = self.checkpoints_of(vm);
         let vm_name = self.vm_name(vm);

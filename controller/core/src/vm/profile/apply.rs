@@ -247,7 +247,7 @@ impl State {
         vm.check_not_reverting()?;
         vm.check_not_restoring("take a checkpoint of")?;
         if let Some(why) = refuse_name(name) {
-            return Err(Rejection::invalid(why));
+            return Err(Rejection::invalid(why).with_field("name"));
         }
         let vm_name = &vm.spec.name;
         if vm.profile.checkpoint(name).is_some() || vm.checkpoints.iter().any(|it| it.name == name)
