@@ -37,6 +37,7 @@ export const MANUAL: Record<string, string> = {
   '/vms/*/placement': 'explanation/placement',
   '/vms/*/protection': 'howto/protection',
   '/vms/*/screen': 'howto/any-guest#use-the-screen-and-keyboard',
+  '/warm-imports': 'howto/import',
 };
 
 /** The page for the view with this path, or else for the nearest view above it. */

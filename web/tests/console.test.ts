@@ -30,7 +30,7 @@ import {
 import { bell, consoleUrl, control, EMULATED_BOOT, eventually, NODES, setting, withProvider } from './cluster.js';
 import { doDailyWork, option } from './daily.js';
 import { fillInForms } from './forms.js';
-import { importFromProxmox } from './import.js';
+import { importFromProxmox, importWarm } from './import.js';
 import { showsLostHost, showsLostLeader } from './incidents.js';
 import { showLoad } from './load.js';
 import { FIRST_LOAD_BYTES_MAX } from './measure.js';
@@ -362,6 +362,7 @@ step('a VM is exported, imported from the download, and deleted with its disks',
 });
 
 importFromProxmox(admin);
+importWarm(admin);
 
 step('a node converts an uploaded image, and refuses a URL on its loopback address', async () => {
   await visit(admin, '/images');

@@ -5,7 +5,7 @@ import { compareNames } from '../search';
 
 /** The operations whose lists have no order that means something. The controller sorts the pages of VMs itself. */
 const SORTED =
-  /\/api\/v1\/(backup-(policies|status)|directories|networks|nodes|notifications|pools|recovery-plans|replications|repositories|sites|storages|tokens|users|volumes|vms\/[^/]+\/explanation)(\?|$)/;
+  /\/api\/v1\/(backup-(policies|status)|directories|networks|nodes|notifications|pools|recovery-plans|replications|repositories|sites|storages|tokens|users|volumes|warm-imports|vms\/[^/]+\/explanation)(\?|$)/;
 
 type Named = Partial<Record<'name' | 'vm' | 'node', string>>;
 

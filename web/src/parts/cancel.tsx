@@ -15,7 +15,7 @@ const PERMISSIONS: Record<string, Permission[]> = {
   copy: ['vm.create', 'vm.checkpoint', 'volume.manage', 'storage.manage', 'backup.restore'],
   upload: ['volume.manage'],
   download: ['vm.export'],
-  import: ['volume.fetch'],
+  import: ['volume.fetch', 'vm.create'],
   export: ['vm.export'],
   reboot: ['vm.power'],
   validate: ['node.maintain'],
@@ -63,6 +63,7 @@ function Cancel({ task }: { task: Task }) {
   return (
     <Confirm title={`Cancel task ${task.id}?`} action="Cancel task" onSubmit={cancel}>
       <p class="strong">{taskTitle(task)}</p>
+      {task.subject.startsWith('warm import ') && <p>This deletes the copy of the VM's disks.</p>}
       <p>The task cleans up and ends. If that is not safe at its current step, the request is refused.</p>
     </Confirm>
   );

@@ -52,8 +52,15 @@ export const OPERATIONS: Record<string, string> = {
 };
 
 /** The API reports a cancelled task as failed, and one with a failed step as done. */
-export function taskOutcome({ outcome, cancelled, warning }: Task): string {
+export function taskOutcome(task: Task): string {
+  const { outcome, cancelled, warning } = task;
+  if (isWaiting(task)) return 'waiting';
   return cancelled ? 'cancelled' : warning ? 'warning' : outcome;
+}
+
+/** Whether it only holds a warm import's complete copy, which it may do for days. */
+export function isWaiting({ outcome, activity }: Task): boolean {
+  return outcome === 'running' && activity === 'waiting for the cutover';
 }
 
 export function taskTitle({ kind, operation, vm_name, subject }: Task): string {

@@ -34,7 +34,13 @@ export function NodePhase({ phase }: { phase: string }) {
   return <Badge tone={PHASE_TONES[phase] ?? 'error'}>{phase === 'unknown' ? 'Unreachable' : sentence(phase)}</Badge>;
 }
 
-const OUTCOME_TONES: Record<string, Tone> = { running: 'busy', done: 'ok', warning: 'warn', failed: 'error' };
+const OUTCOME_TONES: Record<string, Tone> = {
+  running: 'busy',
+  waiting: 'info',
+  done: 'ok',
+  warning: 'warn',
+  failed: 'error',
+};
 
 export function Outcome({ outcome }: { outcome: string }) {
   return <Badge tone={OUTCOME_TONES[outcome]}>{sentence(outcome)}</Badge>;

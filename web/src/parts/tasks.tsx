@@ -6,7 +6,7 @@ import { useQuery } from '../state/query';
 import { useStore } from '../state/store';
 import { Empty, Meter, Table, Time } from '../ui';
 import { canCancel, CancelButton } from './cancel';
-import { taskOutcome, taskTitle } from './names';
+import { isWaiting, taskOutcome, taskTitle } from './names';
 import { allPages } from './paging';
 import { Outcome, Route } from './states';
 
@@ -14,11 +14,11 @@ import { Outcome, Route } from './states';
 export const PROGRESS_MS = 2000;
 
 /** The tasks that match `FIELD=VALUE` filters, the newest first. */
-export function useTasks(filter: string[]) {
+export function useTasks(filter: string[], isWanted = true) {
   const { running } = useStore(recentTasks);
   const page = (page_token: string) => ok(api.GET('/tasks', { params: { query: { all: true, filter, page_token } } }));
   const load = async () => (await allPages(page)).flatMap((it) => it.tasks).sort((a, b) => b.id - a.id);
-  return useQuery(load, filter, { keep: true, everyMs: running ? PROGRESS_MS : undefined });
+  return useQuery(isWanted && load, filter, { keep: true, everyMs: running ? PROGRESS_MS : undefined });
 }
 
 /** How far a task is, or how it ended, in a few words. */
@@ -26,6 +26,7 @@ export function taskProgress(task: Task): string {
   const { outcome, error, warning, step, operation, activity, measures, fence_proof } = task;
   if (warning) return sentence(warning);
   if (outcome === 'failed') return quoted(error);
+  if (isWaiting(task)) return sentence(activity);
   if (outcome === 'running') {
     const copied = measures.disk_bytes ?? measures.precopy_bytes;
     const total = measures.disk_total_bytes;
@@ -36,8 +37,8 @@ export function taskProgress(task: Task): string {
   return fence_proof && fence_proof !== 'released' ? `Fence proof: ${fence_proof}` : '';
 }
 
-export function hasMeter({ outcome, measures }: Task): boolean {
-  return outcome === 'running' && !!measures.disk_total_bytes;
+export function hasMeter(task: Task): boolean {
+  return taskOutcome(task) === 'running' && !!task.measures.disk_total_bytes;
 }
 
 export function TaskMeter({ task }: { task: Task }) {

@@ -38,6 +38,7 @@ export const ROUTES: Route[] = [
   { name: 'access', label: 'Access', icon: 'users', group: 'Administration', allowed: needs('access.manage'), view: { load: () => import('../views/access') } },
   { name: 'audit', label: 'Audit log', icon: 'audit', group: 'Administration', allowed: needs('audit.view'), view: { load: () => import('../views/audit') } },
   { name: 'notifications', label: 'Notifications', icon: 'bell', group: 'Administration', allowed: needs('notification.manage'), view: { load: () => import('../views/notifications') } },
+  { name: 'warm-imports', label: 'Warm imports', icon: 'clock', allowed: needs('vm.create'), view: { load: () => import('../views/warm-imports') } },
   { name: 'account', label: 'Account', icon: 'user', allowed: () => true, view: { load: () => import('../views/account') } },
 ];
 

@@ -20,10 +20,15 @@ export function TaskPanel() {
     (work) => !work.task || (work.outcome === 'running' && !tasks.some((task) => task.id === work.task)),
   );
   const ownRunning = own.filter((work) => work.outcome === 'running').length;
+  const isBusy = ownRunning > 0 || tasks.some((task) => taskOutcome(task) === 'running');
   const open = !!useStore(expanded);
   const rows = [
     ...own.map((work) => ({ ...work, at: work.startedMs, row: <WorkRow key={`work-${work.id}`} work={work} /> })),
-    ...tasks.map((task) => ({ ...task, at: task.created_at_ms, row: <TaskRow key={task.id} task={task} /> })),
+    ...tasks.map((task) => ({
+      outcome: taskOutcome(task),
+      at: task.created_at_ms,
+      row: <TaskRow key={task.id} task={task} />,
+    })),
   ].sort((a, b) => Number(b.outcome === 'running') - Number(a.outcome === 'running') || b.at - a.at);
   const newest = tasks[0] && `${taskTitle(tasks[0])}: ${taskOutcome(tasks[0])}`;
 
@@ -32,7 +37,8 @@ export function TaskPanel() {
       <button type="button" aria-expanded={open} onClick={() => expanded.set(open ? '' : 'open')}>
         <Icon name={open ? 'down' : 'up'} />
         <strong>Tasks</strong>
-        {running + ownRunning > 0 && <Badge tone="busy">{running + ownRunning} running</Badge>}
+        {isBusy && <Badge tone="busy">{running + ownRunning} running</Badge>}
+        {!isBusy && running > 0 && <Badge tone="info">{running} waiting</Badge>}
       </button>
       <ul>
         {rows.slice(0, open ? undefined : 1).map(({ row }) => row)}

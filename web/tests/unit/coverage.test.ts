@@ -13,6 +13,7 @@ const UNUSED: Record<string, string> = {
   'GET /users/{name}': 'the list has the same fields',
   'GET /vms/{vm}/screenshot': 'the screen is shown live',
   'GET /vms/{vm}/usage': 'its history has the hour too',
+  'GET /warm-imports/{name}/disks/{disk}/hashes': 'for a client that reads the source, which a browser cannot',
   'POST /certificates/renew': 'renews the client certificate of its caller, and a browser has none',
   'POST /definitions/apply': 'for Terraform and Ansible',
   'POST /definitions/plan': 'for Terraform and Ansible',

@@ -31,7 +31,7 @@ void test('every link to the manual has its page and its heading', () => {
 });
 
 void test('every view has its own page of the manual', () => {
-  const views = [...read('src/shell/routes.tsx').matchAll(/\{ name: '(\w*)'/g)].map((it) => `/${it[1]}`);
+  const views = [...read('src/shell/routes.tsx').matchAll(/\{ name: '([\w-]*)'/g)].map((it) => `/${it[1]}`);
   assert(views.includes('/vms'));
   assert.deepEqual(
     views.filter((it) => !MANUAL[it]),

@@ -2,56 +2,16 @@
 
 import assert from 'node:assert/strict';
 import { afterEach, mock, test } from 'node:test';
-import type { Destination } from '../../src/views/images/upload';
-
-type Reply = Response | 'lost';
+import { send } from '../../src/api/client';
+import { runTask } from '../../src/api/task';
+import { runWork, works } from '../../src/state/work';
+import { resumeKey, upload, type Destination } from '../../src/views/images/upload';
+import { forEachNamed } from '../../src/views/vms/bulk';
+import { refusal, replies, requests, type Reply } from './globals';
 
 const FILE = new File(['x'.repeat(1000)], 'a.raw', { lastModified: 5 });
 const IMAGE = { kind: 'image', name: 'a', storage: '' } as const;
 
-const replies: Reply[] = [];
-const requests: { line: string; body: string }[] = [];
-
-async function answer(request: Request, init?: RequestInit): Promise<Response> {
-  const body = await (init ? new Response(init.body) : request).text();
-  requests.push({ line: `${request.method} ${request.url.split('/api/v1')[1]}`, body });
-  const reply = replies.shift() ?? refusal('internal', 'no reply is left');
-  if (reply === 'lost') throw new TypeError('the connection is lost');
-  return reply;
-}
-
-Object.assign(globalThis, {
-  fetch: answer,
-  addEventListener: () => undefined,
-  location: { pathname: '/', search: '' },
-  // The timer that keeps relative times current would keep the process alive.
-  setInterval: () => undefined,
-  Request: class extends Request {
-    constructor(path: string, init?: RequestInit) {
-      super(`https://console.invalid${path}`, init);
-    }
-  },
-  XMLHttpRequest: class {
-    upload = {};
-    path = '';
-    onload = () => undefined;
-    onerror = () => undefined;
-    setRequestHeader = () => undefined;
-    open = (_: string, path: string) => (this.path = path);
-    send = (body: Blob) =>
-      answer(new Request(this.path, { method: 'POST', body })).then(
-        async (reply) =>
-          Object.assign(this, { status: reply.status, response: (await reply.json()) as unknown }).onload(),
-        () => this.onerror(),
-      );
-  },
-});
-// These read the globals above when they are loaded.
-const { send } = await import('../../src/api/client');
-const { runTask } = await import('../../src/api/task');
-const { runWork, works } = await import('../../src/state/work');
-const { resumeKey, upload } = await import('../../src/views/images/upload');
-const { forEachNamed } = await import('../../src/views/vms/bulk');
 // Retries do not wait.
 Object.assign(globalThis, { setTimeout: (run: () => void) => setImmediate(run) });
 
@@ -65,7 +25,6 @@ afterEach(() => {
 /** A stream that breaks after these messages. */
 const events = (...messages: object[]) =>
   new Response(messages.map((it) => `data: ${JSON.stringify(it)}\n\n`).join(''));
-const refusal = (code: string, message = code) => Response.json({ error: { code, message } }, { status: 409 });
 const lines = () => requests.map((it) => it.line);
 const clone = () => runWork('Clone', (signal, report) => runTask({ route: '/clone' }, signal, report));
 const uploadFile = (destination: Destination = IMAGE) =>

@@ -26,6 +26,7 @@ const VIEW_WORDS: Record<string, string> = {
   cluster: 'settings options datacenter ha manager drs admission control reserve functional level',
   access: 'user permission security',
   notifications: 'alarm alert mail webhook smtp',
+  'warm-imports': 'cutover cut over wave test boot',
   account: 'password totp 2fa mfa',
 };
 

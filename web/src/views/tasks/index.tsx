@@ -16,11 +16,16 @@ const FILTERS = [
     options: named(['failover', 'migrate', 'start', 'stop', 'shutdown', 'save', 'restore', 'checkpoint', 'delete']),
   },
   { field: 'operation', label: 'Operation', options: Object.entries(OPERATIONS) },
-  { field: 'outcome', label: 'Outcome', options: named(['running', 'done', 'warning', 'failed', 'cancelled']) },
+  {
+    field: 'outcome',
+    label: 'Outcome',
+    options: named(['running', 'waiting', 'done', 'warning', 'failed', 'cancelled']),
+  },
 ];
 
 /** The API has no outcomes of their own for these. */
 const API_FILTERS: Record<string, string> = {
+  'outcome=waiting': 'outcome=running',
   'outcome=cancelled': 'outcome=failed',
   'outcome=warning': 'outcome=done',
 };

@@ -1,7 +1,10 @@
+import { api, ok } from '../../api/client';
+import { plural } from '../../format';
+import { useQuery } from '../../state/query';
 import { usePath } from '../../state/router';
 import { can, canAnywhere } from '../../state/session';
 import { act } from '../../state/toasts';
-import { Menu, openDialog, Page } from '../../ui';
+import { Button, Menu, openDialog, Page } from '../../ui';
 import { CreateVmButton } from './create';
 import { VmPage } from './detail';
 import { VmBrowser } from './list';
@@ -14,6 +17,7 @@ export default function Vms() {
   if (name) return <VmPage key={name} name={name} />;
   const actions = (
     <>
+      <WarmImportsLink />
       {can('volume.manage') && canAnywhere('vm.create') && (
         <Menu
           label="Import VM"
@@ -33,5 +37,15 @@ export default function Vms() {
     <Page title="Virtual machines" actions={actions}>
       <VmBrowser />
     </Page>
+  );
+}
+
+function WarmImportsLink() {
+  const imports = useQuery(can('vm.create') && (() => ok(api.GET('/warm-imports')))).data?.imports ?? [];
+  if (imports.length === 0) return null;
+  return (
+    <Button icon="clock" href="/warm-imports">
+      {plural(imports.length, 'warm import')}
+    </Button>
   );
 }

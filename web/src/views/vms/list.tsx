@@ -11,6 +11,7 @@ import { path, setSearch, useSearch } from '../../state/router';
 import { can, canAnywhere } from '../../state/session';
 import { act } from '../../state/toasts';
 import { Button, Card, Empty, Loaded, Menu, Pager, SearchField, Select, Table, Time, type Column } from '../../ui';
+import { checkboxes } from '../shared/selection';
 import { BULK_PERMISSIONS, vmActions } from './actions';
 import { CreateVmButton } from './create';
 import { searchFor } from './find';
@@ -61,7 +62,7 @@ export function VmBrowser({ node }: { node?: string }) {
                 rowKey={(vm) => vm.id}
                 empty={isFiltered ? <NoMatch /> : <NoVms node={node} />}
                 columns={[
-                  BULK_PERMISSIONS.some(canAnywhere) && checkboxes(selected.ids, select),
+                  BULK_PERMISSIONS.some(canAnywhere) && checkboxes(selected.ids, select, (vm: Vm) => vm.id, nameOf),
                   ...columns(vms, !node && vms.some((vm) => vm.node), load),
                 ]}
               />
@@ -173,24 +174,6 @@ function Selection({ vms, total, onClear, onAll }: SelectionProps) {
       </Menu>
     </div>
   );
-}
-
-function checkboxes(selected: Set<string>, select: (ids: Set<string>) => void): Column<Vm> {
-  const box = (label: string, ids: string[]) => {
-    const checked = ids.every((id) => selected.has(id));
-    const toggled = () => (checked ? [...selected].filter((id) => !ids.includes(id)) : [...selected, ...ids]);
-    return <input type="checkbox" aria-label={label} checked={checked} onChange={() => select(new Set(toggled()))} />;
-  };
-  return {
-    title: 'Select',
-    kind: 'actions',
-    head: (vms) =>
-      box(
-        'Select all on this page',
-        vms.map((vm) => vm.id),
-      ),
-    cell: (vm) => box(`Select ${nameOf(vm)}`, [vm.id]),
-  };
 }
 
 function columns(vms: Vm[], withNode: boolean, load: Column<Vm>[]): (Column<Vm> | false)[] {

@@ -4,7 +4,7 @@ import { compareNames } from '../../search';
 import { path } from '../../state/router';
 
 /** Each tag as `KEY` or `KEY=VALUE`. */
-export function tagsOf(vm: Vm): string[] {
+export function tagsOf(vm: Pick<Vm, 'tags'>): string[] {
   const tags = Object.entries(vm.tags).map(([key, value]) => (value ? `${key}=${value}` : key));
   return tags.sort(compareNames);
 }

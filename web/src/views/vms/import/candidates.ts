@@ -2,10 +2,19 @@
 
 import type { ApiError } from '../../../api/error';
 import type { Schema } from '../../../api/types';
+import { duration } from '../../../format';
 
 export type Plan = Schema<'VmImportPlan'>;
 
-export interface Candidate {
+/** Something that the cluster makes a plan for: an import or a cutover. */
+export interface Planned {
+  /** Its latest plan, which may be older than `error`. */
+  plan?: Plan;
+  /** Why the latest request for its plan failed. */
+  error?: ApiError;
+}
+
+export interface Candidate extends Planned {
   /** The position of its file. Two files can have the same name. */
   id: number;
   file: File;
@@ -13,11 +22,7 @@ export interface Candidate {
   name?: string;
   /** Whether the user wants it imported, once nothing blocks it. */
   isWanted: boolean;
-  /** Its latest plan, which may be older than `error`. */
-  plan?: Plan;
-  /** Why the latest request for its plan failed. */
-  error?: ApiError;
-  /** The value of `name` in that request. */
+  /** The value of `name` in the latest request for its plan. */
   plannedName?: string;
 }
 
@@ -26,6 +31,7 @@ export interface Blocker {
   remedy?: string;
 }
 
+const PRODUCTS: Record<string, string> = { vmware: 'VMware', proxmox: 'Proxmox VE', hyperv: 'Hyper-V' };
 const VALID_NAME = /^[A-Za-z0-9][A-Za-z0-9-]{0,62}$/;
 
 /** A file that is among the `known` keeps its name and its selection. */
@@ -50,11 +56,14 @@ export function isOutdated(candidate: Candidate): boolean {
 }
 
 export function blockersOf(candidate: Candidate): Blocker[] {
-  const { plan, error } = candidate;
   if (hasInvalidName(candidate)) {
     const remedy = 'Use up to 63 letters, digits and hyphens, and begin with a letter or a digit.';
     return [{ message: 'This name is not valid.', remedy }];
   }
+  return planBlockers(candidate);
+}
+
+export function planBlockers({ plan, error }: Planned): Blocker[] {
   if (error) return [error];
   if (!plan) return [{ message: 'It has no plan.' }];
   const blockers: Blocker[] = plan.blockers.map((message) => ({ message }));
@@ -100,4 +109,12 @@ export function withPlans(candidates: Candidate[], planned: Candidate[]): Candid
     const { plan, error, plannedName } = byId.get(old.id) ?? old;
     return { ...old, plan, error, plannedName };
   });
+}
+
+export function productName(product: string): string {
+  return PRODUCTS[product] ?? product;
+}
+
+export function downtimeOf({ plan }: Planned): string {
+  return plan?.downtime_s == null ? '' : duration(Math.max(plan.downtime_s, 1) * 1000);
 }

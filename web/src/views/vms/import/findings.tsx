@@ -1,19 +1,20 @@
 import { plural, quoted, sentence } from '../../../format';
 import { Facts, Notice } from '../../../ui';
-import { blockersOf, type Candidate } from './candidates';
+import type { Blocker, Plan } from './candidates';
+import './import.css';
 
 interface Props {
-  candidate: Candidate;
-  sharesName: boolean;
+  plan: Plan | undefined;
+  blockers: Blocker[];
+  /** Shown before the plan's own warnings. */
+  warning?: string | false;
   isOpen: boolean;
 }
 
 /** What the plan of a VM has found. Blockers and warnings are never folded. */
-export function Findings({ candidate, sharesName, isOpen }: Props) {
-  const { plan } = candidate;
-  const blockers = blockersOf(candidate);
+export function Findings({ plan, blockers, warning, isOpen }: Props) {
   const warnings = [...(plan?.warnings ?? [])];
-  if (sharesName) warnings.unshift('Another VM in this list has the same name.');
+  if (warning) warnings.unshift(warning);
   return (
     <div class="import-findings">
       {blockers.length > 0 && (

@@ -1,7 +1,7 @@
 // The wizard that imports VMs of other products. The first load leaves it out.
 
 import { useState } from 'preact/hooks';
-import { can, canAnywhere } from '../../../state/session';
+import { can } from '../../../state/session';
 import { Dialog, Loaded, Notice } from '../../../ui';
 import { useResources, type Resources } from '../resources';
 import type { Candidate } from './candidates';
@@ -9,16 +9,12 @@ import { NetworksStep } from './networks-step';
 import type { Mapping } from './networks';
 import { ReviewStep } from './review-step';
 import { SourceStep } from './source-step';
-import { NO_SOURCE, type Source } from './source';
-import './import.css';
+import { NEEDED, NO_SOURCE, type Source } from './source';
 
 const TITLE = 'Import VMs';
 
 export function ImportWizard() {
-  const missing = [];
-  if (!canAnywhere('vm.create')) missing.push('vm.create');
-  if (!can('volume.manage')) missing.push('volume.manage');
-  if (!can('host.paths')) missing.push('host.paths');
+  const missing = NEEDED.filter((it) => !can(it));
   if (missing.length === 0) return <Permitted />;
   return (
     <Dialog title={TITLE}>

@@ -5,7 +5,7 @@ import { within, type Resources } from '../resources';
 import { withPlans, type Candidate } from './candidates';
 import { BRIDGE, preselect, sourceNetworks, UNNAMED, type Mapping, type SourceNetwork } from './networks';
 import { usePlanning } from './planning';
-import type { Settings } from './requests';
+import { importPlanner, type Settings } from './requests';
 
 /** The longest name of a network interface in Linux. */
 const BRIDGE_LENGTH_MAX = 15;
@@ -25,7 +25,7 @@ export function NetworksStep({ all, settings: { source, mapping: chosen }, candi
   const { plan, progress } = usePlanning();
   const next = async () => {
     const affected = candidates.filter((it) => it.error ?? it.plan?.source?.nics.length);
-    const planned = await plan(affected, { source, mapping });
+    const planned = await plan(affected, importPlanner({ source, mapping }));
     if (planned) onNext(mapping, withPlans(candidates, planned));
   };
   const fields = (

@@ -14,7 +14,9 @@ import {
   withPlans,
   type Candidate,
 } from './candidates';
-import { fetchPlans, startImports, type Settings } from './requests';
+import { OffQuestion } from './off-question';
+import { fetchPlans } from './planning';
+import { importPlanner, startImports, type Settings } from './requests';
 import { ReviewTable } from './review-table';
 
 /** Longer than for a search, because a plan costs more. */
@@ -30,17 +32,14 @@ interface Props {
 }
 
 export function ReviewStep({ settings, candidates, update, onBack }: Props) {
-  // The confirmation covers only the VMs that it named.
-  const [confirmed, setConfirmed] = useState<number[]>([]);
-  const [areOff, setAreOff] = useState(false);
   useNewPlans(candidates, settings, update);
   const selected = candidates.filter(isSelected);
   const clashes = [...sharedNames(selected)];
   const moving = selected.filter((it) => it.plan?.needs_confirmation);
-  const isConfirmed = moving.every((it) => confirmed.includes(it.id));
-  // Proxmox VE takes no locks, so its files do not show whether a VM runs.
-  const unproven = selected.filter((it) => it.plan?.source?.product === 'proxmox');
-  const isSafe = isConfirmed && (areOff || unproven.length === 0);
+  const unproven = selected.filter((it) => it.plan?.may_run_unnoticed);
+  const [mayMove, areOff] = [useConfirmation(moving), useConfirmation(unproven)];
+  const isSafe = mayMove.value && areOff.value;
+  const isWarm = settings.source.method === 'warm';
   const blocked = candidates.filter(isBlocked).length;
   const total = selected.reduce((sum, it) => sum + (diskBytes(it) ?? 0), 0);
   const change = (ids: number[], edit: Partial<Candidate>) =>
@@ -49,15 +48,16 @@ export function ReviewStep({ settings, candidates, update, onBack }: Props) {
     <FormDialog
       wide
       title="Import VMs: review (3 of 3)"
-      action={`Import ${plural(selected.length, 'VM')}`}
+      action={`${isWarm ? 'Copy' : 'Import'} ${plural(selected.length, 'VM')}`}
       danger={moving.length > 0}
       disabled={selected.length === 0 || clashes.length > 0 || !isSafe || candidates.some(isOutdated)}
       onBack={onBack}
-      onSubmit={() => startImports(selected, settings, isConfirmed ? moving : [])}
+      onSubmit={() => startImports(selected, settings)}
     >
       <p role="status">
         {count(selected.length)} of {plural(candidates.length, 'VM')} selected, with {bytes(total)} of disks.
         {blocked > 0 && ` ${plural(blocked, 'is', 'are')} blocked.`}
+        {isWarm && ' Each VM is created only by its cutover.'}
         {selected.length > 1 && ' Keep this tab open until all imports have begun.'}
       </p>
       {clashes.length > 0 && (
@@ -65,28 +65,28 @@ export function ReviewStep({ settings, candidates, update, onBack }: Props) {
           <span>Rename them, or select only one of each: {someOf(clashes)}</span>
         </Notice>
       )}
-      {unproven.length > 0 && (
-        <Notice tone="warn" title="Nothing shows whether these VMs are off">
-          <p>Check them in Proxmox VE: {someOf(unproven.map(targetName))}</p>
-          <Checkbox label="They are all off" value={areOff} onChange={setAreOff} />
-        </Notice>
-      )}
+      <OffQuestion names={unproven.map(targetName)} {...areOff} />
       {moving.length > 0 && (
         <Notice tone="warn" title="The source loses its disks">
           <p>
             The storage has no reflinks, so adoption moves the files. These VMs cannot be started again in their old
             product: {someOf(moving.map(targetName))}
           </p>
-          <Checkbox
-            label={`Move the disks of ${plural(moving.length, 'VM')}`}
-            value={isConfirmed}
-            onChange={(on) => setConfirmed(on ? moving.map((it) => it.id) : [])}
-          />
+          <Checkbox label={`Move the disks of ${plural(moving.length, 'VM')}`} {...mayMove} />
         </Notice>
       )}
-      <ReviewTable candidates={candidates} onChange={change} />
+      <ReviewTable candidates={candidates} isWarm={isWarm} onChange={change} />
     </FormDialog>
   );
+}
+
+/** The value of a checkbox that covers only the VMs that were named when it was checked. */
+function useConfirmation(named: Candidate[]) {
+  const [confirmed, setConfirmed] = useState<number[]>([]);
+  return {
+    value: named.every((it) => confirmed.includes(it.id)),
+    onChange: (on: boolean) => setConfirmed(on ? named.map((it) => it.id) : []),
+  };
 }
 
 /** Plans renamed VMs again, once the user pauses in typing. */
@@ -97,7 +97,9 @@ function useNewPlans(candidates: Candidate[], settings: Settings, update: Update
     const abort = new AbortController();
     const take = (planned: Candidate) => update((old) => withPlans(old, [planned]));
     const timer = setTimeout(() => {
-      fetchPlans(outdated, settings, abort.signal, take).catch((error) => isCancellation(error) || toastError(error));
+      fetchPlans(outdated, importPlanner(settings), abort.signal, take).catch(
+        (error) => isCancellation(error) || toastError(error),
+      );
     }, TYPING_PAUSE_MS);
     return () => {
       clearTimeout(timer);

@@ -1,11 +1,14 @@
-import { bytes, duration } from '../../../format';
+import { bytes } from '../../../format';
 import { Badge, Table, type Column } from '../../../ui';
 import {
+  blockersOf,
   diskBytes,
+  downtimeOf,
   hasInvalidName,
   isBlocked,
   isOutdated,
   isSelected,
+  productName,
   sharedNames,
   targetName,
   type Candidate,
@@ -15,12 +18,17 @@ import { Findings } from './findings';
 const PAGE_ROWS = 20;
 /** With more VMs, what they keep and what differs is folded. */
 const UNFOLDED_MAX = 5;
-const PRODUCTS: Record<string, string> = { vmware: 'VMware', proxmox: 'Proxmox VE', hyperv: 'Hyper-V' };
 const METHODS: Record<string, string> = { copy: 'Copy', adopt: 'Adopt' };
 
 type Change = (ids: number[], edit: Partial<Candidate>) => void;
 
-export function ReviewTable({ candidates, onChange }: { candidates: Candidate[]; onChange: Change }) {
+interface Props {
+  candidates: Candidate[];
+  isWarm: boolean;
+  onChange: Change;
+}
+
+export function ReviewTable({ candidates, isWarm, onChange }: Props) {
   const shared = sharedNames(candidates);
   const isShared = (it: Candidate) => shared.has(targetName(it));
   const columns: Column<Candidate>[] = [
@@ -45,8 +53,11 @@ export function ReviewTable({ candidates, onChange }: { candidates: Candidate[];
       ),
     },
     { title: 'State', cell: stateOf },
-    { title: 'Product', cell: ({ plan }) => plan?.source && (PRODUCTS[plan.source.product] ?? plan.source.product) },
-    { title: 'Method', cell: ({ plan }) => plan && METHODS[plan.method] },
+    { title: 'Product', cell: ({ plan }) => plan?.source && productName(plan.source.product) },
+    {
+      title: 'Method',
+      cell: ({ plan }) => plan && (isWarm && plan.method === 'copy' ? 'Warm copy' : METHODS[plan.method]),
+    },
     { title: 'Size', kind: 'number', cell: sizeOf },
     { title: 'Expected downtime', kind: 'number', cell: downtimeOf },
   ];
@@ -58,7 +69,14 @@ export function ReviewTable({ candidates, onChange }: { candidates: Candidate[];
       rowKey={(it) => it.id}
       size={PAGE_ROWS}
       columns={columns}
-      below={(it) => <Findings candidate={it} sharesName={isShared(it)} isOpen={candidates.length <= UNFOLDED_MAX} />}
+      below={(it) => (
+        <Findings
+          plan={it.plan}
+          blockers={blockersOf(it)}
+          warning={isShared(it) && 'Another VM in this list has the same name.'}
+          isOpen={candidates.length <= UNFOLDED_MAX}
+        />
+      )}
     />
   );
 }
@@ -92,8 +110,4 @@ function stateOf(candidate: Candidate) {
 function sizeOf(candidate: Candidate): string {
   const size = diskBytes(candidate);
   return size === undefined ? '' : bytes(size);
-}
-
-function downtimeOf({ plan }: Candidate): string {
-  return plan?.downtime_s == null ? '' : duration(Math.max(plan.downtime_s, 1) * 1000);
 }

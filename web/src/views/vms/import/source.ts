@@ -1,26 +1,53 @@
 // What the user says about the VMs of another product, and its limits.
 
 import { ApiError } from '../../../api/error';
+import type { Permission } from '../../../api/types';
 
 export const EXTENSIONS = ['.vmx', '.conf', '.xml', '.json'];
 export const FILES_MAX = 1000;
 export const FILE_KIB_MAX = 256;
 export const DIRECTORIES_MAX = 16;
+/** What a node's reading of a source needs, each on the whole cluster. */
+export const NEEDED: Permission[] = ['vm.create', 'volume.manage', 'host.paths'];
+
+const VALID_TAG = /^[\w./-]{1,63}$/;
 
 export interface Source {
   files: File[];
   directories: string[];
-  adopt: boolean;
+  method: 'copy' | 'warm' | 'adopt';
   storage: string;
   pool: string;
+  tags: Record<string, string>;
+  convert: boolean;
+  keepsNicNames: boolean;
   start: boolean;
 }
 
-export const NO_SOURCE: Source = { files: [], directories: [], adopt: false, storage: '', pool: '', start: false };
+export const NO_SOURCE: Source = {
+  files: [],
+  directories: [],
+  method: 'copy',
+  storage: '',
+  pool: '',
+  tags: {},
+  convert: false,
+  keepsNicNames: true,
+  start: false,
+};
 
 /** Throws an error that names its field. */
-export function checkSource({ files, directories }: Source): void {
+export function checkSource({ files, directories, tags }: Source): void {
   if (files.length === 0) refuse('files', 'No file is chosen.', 'Choose the description of each VM.');
+  checkFiles(files);
+  if (directories.length === 0) refuse('directories', 'No directory is given.', 'Enter the one that holds the disks.');
+  checkDirectories(directories);
+  for (const key of Object.keys(tags)) {
+    if (!VALID_TAG.test(key)) refuse('tags', `The tag “${key}” is not valid.`, 'Use 1 to 63 letters, digits and -_./');
+  }
+}
+
+export function checkFiles(files: File[]): void {
   if (files.length > FILES_MAX) {
     refuse('files', `${files.length} files are too many.`, `Choose at most ${FILES_MAX} at a time.`);
   }
@@ -32,7 +59,9 @@ export function checkSource({ files, directories }: Source): void {
       refuse('files', `The file “${name}” is larger than ${FILE_KIB_MAX} KiB.`, 'Choose descriptions, not disks.');
     }
   }
-  if (directories.length === 0) refuse('directories', 'No directory is given.', 'Enter the one that holds the disks.');
+}
+
+export function checkDirectories(directories: string[]): void {
   if (directories.length > DIRECTORIES_MAX) {
     refuse('directories', `${directories.length} directories are too many.`, `Enter at most ${DIRECTORIES_MAX}.`);
   }
@@ -51,6 +80,6 @@ export function directoriesFor(fileName: string, directories: string[]): string[
   return [...directories, ...below].slice(0, DIRECTORIES_MAX);
 }
 
-function refuse(field: keyof Source, message: string, remedy: string): never {
+export function refuse(field: keyof Source, message: string, remedy: string): never {
   throw new ApiError('invalid_argument', message, remedy, field);
 }

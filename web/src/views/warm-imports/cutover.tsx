@@ -1,0 +1,95 @@
+// The wizard that cuts over one warm import, or a wave.
+
+import { useState } from 'preact/hooks';
+import { lines } from '../../format';
+import { compareNames } from '../../search';
+import { can } from '../../state/session';
+import { Checkbox, FormDialog, Notice, TextArea, useForm } from '../../ui';
+import { Secret } from '../shared/secret';
+import { ConvertField, FilesField } from '../vms/import/fields';
+import { usePlanning } from '../vms/import/planning';
+import { CutoverReview } from './cutover-review';
+import {
+  bellCommands,
+  cutoversOf,
+  needsBell,
+  NO_OPTIONS,
+  subject,
+  type Cutover,
+  type Options,
+  type WarmImport,
+} from './cutovers';
+import { cutoverPlanner } from './requests';
+
+const KINDS = 'New ones, with the same file names, for Hyper-V and for any VM that was changed after its import';
+
+export function CutoverWizard({ imports }: { imports: WarmImport[] }) {
+  const [options, setOptions] = useState(NO_OPTIONS);
+  const [planned, setPlanned] = useState<Cutover[]>();
+  if (planned) {
+    const back = () => setPlanned(undefined);
+    return <CutoverReview imports={imports} options={options} cutovers={planned} onBack={back} />;
+  }
+  const next = (chosen: Options, cutovers: Cutover[]) => {
+    setOptions(chosen);
+    setPlanned(cutovers.toSorted((a, b) => compareNames(a.copy.name, b.copy.name)));
+  };
+  return <SourceStep imports={imports} initial={options} onNext={next} />;
+}
+
+interface Props {
+  imports: WarmImport[];
+  initial: Options;
+  onNext: (options: Options, cutovers: Cutover[]) => void;
+}
+
+function SourceStep({ imports, initial, onNext }: Props) {
+  const { values, bind } = useForm({ ...initial, directories: initial.directories.join('\n') });
+  const { plan, progress } = usePlanning();
+  const options = { ...values, directories: lines(values.directories) };
+  const uploaded = imports.filter((it) => needsBell(it, options.directories));
+  const next = async () => {
+    const planned = await plan(cutoversOf(imports, options), cutoverPlanner(options));
+    if (planned) onNext(options, planned);
+  };
+  const fields = (
+    <>
+      <p>Shut the sources down first, and turn their autostart and HA off.</p>
+      {uploaded.length > 0 && (
+        <Notice title="Uploaded copies are cut over with bell, unless a node finds their disks">
+          {[...bellCommands(uploaded, options)].map(([host, command]) => (
+            <div key={host}>
+              <p>On {host}:</p>
+              <Secret label={`Command for ${host}`} value={command} />
+            </div>
+          ))}
+        </Notice>
+      )}
+      <FilesField kinds={KINDS} {...bind('files')} />
+      <TextArea
+        label="Directories of the disks"
+        rows={2}
+        hint="Paths on the nodes, one on each line. Empty for those of each import."
+        {...bind('directories')}
+      />
+      <Checkbox
+        label="Compare every block"
+        hint="It takes longer. It is needed if the base of a disk has changed, as by a merged checkpoint."
+        {...bind('compare')}
+      />
+      <ConvertField {...bind('convert')} />
+      {imports.every((it) => can('vm.power', it.pool)) && (
+        <Checkbox
+          label="Start each VM when it is ready"
+          hint="A start or a driver installation that the import has asked for happens in any case."
+          {...bind('start')}
+        />
+      )}
+    </>
+  );
+  return (
+    <FormDialog wide staysOpen title={`Cut over ${subject(imports)}: source (1 of 2)`} action="Next" onSubmit={next}>
+      {progress ?? fields}
+    </FormDialog>
+  );
+}

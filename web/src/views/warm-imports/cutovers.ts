@@ -1,0 +1,82 @@
+// What the user says about a cutover, and what follows from it for each warm import.
+
+import type { Schema } from '../../api/types';
+import { bytes, plural } from '../../format';
+import type { Planned } from '../vms/import/candidates';
+import { checkDirectories, checkFiles, refuse } from '../vms/import/source';
+
+export type WarmImport = Schema<'WarmImport'>;
+
+export interface Options {
+  files: File[];
+  directories: string[];
+  compare: boolean;
+  convert: boolean;
+  start: boolean;
+}
+
+export interface Cutover extends Planned {
+  copy: WarmImport;
+  /** Its new description. */
+  file?: File;
+}
+
+export const NO_OPTIONS: Options = { files: [], directories: [], compare: false, convert: false, start: false };
+
+export function nameOf({ name }: WarmImport): string {
+  return name;
+}
+
+export function subject(imports: WarmImport[]): string {
+  return imports.length === 1 && imports[0] ? imports[0].name : plural(imports.length, 'VM');
+}
+
+/** Whether only `bell` can read its source. */
+export function needsBell(copy: WarmImport, directories: string[]): boolean {
+  return copy.is_uploaded && directories.length === 0;
+}
+
+/** The cutovers that a node can do, each with its description. Throws an error that names its field. */
+export function cutoversOf(imports: WarmImport[], { files, directories }: Options): Cutover[] {
+  checkFiles(files);
+  checkDirectories(directories);
+  const copies = imports.filter((it) => !needsBell(it, directories));
+  if (copies.length === 0) {
+    refuse('directories', 'No node has read these disks.', 'Run the command above, or enter their directories.');
+  }
+  const isPair = imports.length === 1 && files.length === 1;
+  const cutovers = copies.map((copy) => ({ copy, file: isPair ? files[0] : descriptionOf(copy, files) }));
+  if (files.length > 0 && !cutovers.some((it) => it.file)) {
+    refuse('files', 'No file has the name of an imported description.', 'The list shows these names under Source.');
+  }
+  return cutovers;
+}
+
+function descriptionOf({ name, product, file_name }: WarmImport, files: File[]): File | undefined {
+  const [file, twin] = files.filter((it) => it.name === file_name);
+  if (twin) refuse('files', `Two files are named “${file_name}”.`, 'Choose only the newer one.');
+  if (!file && product === 'hyperv') {
+    const remedy = `Shut it down, run Export-BellwetherVm.ps1 again, and choose “${file_name}”.`;
+    refuse('files', `The Hyper-V VM ${name} needs a new description.`, remedy);
+  }
+  return file;
+}
+
+/** The command for each host from which `bell` has uploaded some of these copies. */
+export function bellCommands(imports: WarmImport[], options: Omit<Options, 'directories'>): Map<string, string> {
+  const commands = new Map<string, string>();
+  for (const { name, origin } of imports) {
+    const host = origin?.host || 'the host of the source';
+    commands.set(host, `${commands.get(host) ?? 'bell vm cutover'} ${name}`);
+  }
+  const flags = (['compare', 'convert', 'start'] as const).filter((it) => options[it]).map((it) => ` --${it}`);
+  for (const [host, command] of commands) commands.set(host, command + flags.join(''));
+  return commands;
+}
+
+/** How a disk's changes are found, as a phrase. */
+export function describeChanges({ method, bytes: size, why }: Schema<'DiskChanges'>): string {
+  if (method === 'unchanged') return 'unchanged';
+  if (method === 'compare') return `${bytes(size)} to compare${why && `, because ${why}`}`;
+  return `${bytes(size)} from ${method === 'bitmap' ? 'a dirty bitmap' : 'a differencing disk'}`;
+}

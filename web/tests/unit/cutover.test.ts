@@ -1,0 +1,69 @@
+import assert from 'node:assert/strict';
+import { test } from 'node:test';
+import type { Task } from '../../src/api/types';
+import { taskOutcome } from '../../src/parts/names';
+import {
+  bellCommands,
+  cutoversOf,
+  describeChanges,
+  NO_OPTIONS,
+  type WarmImport,
+} from '../../src/views/warm-imports/cutovers';
+
+function copy(name: string, rest: object = {}): WarmImport {
+  return { name, product: 'libvirt', file_name: `${name}.xml`, is_uploaded: false, ...rest } as WarmImport;
+}
+
+/** Each cutover as `VM=FILE`. */
+function matched(imports: WarmImport[], names: string[], directories: string[] = []): string[] {
+  const files = names.map((name) => ({ name, size: 1 }) as File);
+  return cutoversOf(imports, { ...NO_OPTIONS, files, directories }).map(
+    (it) => `${it.copy.name}=${it.file?.name ?? ''}`,
+  );
+}
+
+void test('descriptions are matched by file name, and a single VM takes any one file', () => {
+  const wave = [copy('web'), copy('db')];
+  assert.deepEqual(matched(wave, ['db.xml', 'other.xml']), ['web=', 'db=db.xml']);
+  assert.deepEqual(matched([copy('web')], ['renamed.xml']), ['web=renamed.xml']);
+  for (const wrong of [['other.xml'], ['db.xml', 'db.xml'], ['db.xml', 'db.qcow2']])
+    assert.throws(() => matched(wave, wrong), { field: 'files' });
+});
+
+void test('a Hyper-V VM needs a new description', () => {
+  const wave = [copy('web'), copy('dc', { product: 'hyperv', file_name: 'dc.json' })];
+  assert.throws(() => matched(wave, ['web.xml']), { field: 'files', message: /dc needs a new/ });
+  assert.deepEqual(matched(wave, ['dc.json']), ['web=', 'dc=dc.json']);
+});
+
+void test('an uploaded copy is left to bell, unless directories are given', () => {
+  const uploaded = copy('db', { is_uploaded: true });
+  assert.deepEqual(matched([copy('web'), uploaded], []), ['web=']);
+  assert.deepEqual(matched([uploaded], [], ['/mnt/old']), ['db=']);
+  assert.throws(() => matched([uploaded], []), { field: 'directories' });
+  assert.throws(() => matched([uploaded], [], ['relative']), { field: 'directories' });
+});
+
+void test('each host gets one command for its VMs, with the chosen options', () => {
+  const from = (name: string, host: string) => copy(name, { origin: { host } });
+  const commands = bellCommands([from('a', 'pve1'), from('b', 'pve2'), from('c', 'pve1')], {
+    ...NO_OPTIONS,
+    start: true,
+  });
+  assert.deepEqual(Object.fromEntries(commands), {
+    pve1: 'bell vm cutover a c --start',
+    pve2: 'bell vm cutover b --start',
+  });
+});
+
+void test('a comparison says why it is needed', () => {
+  const changes = { method: 'compare', bytes: 1 << 20, why: 'its dirty bitmap is lost' } as const;
+  assert.equal(describeChanges(changes), '1 MiB to compare, because its dirty bitmap is lost');
+});
+
+void test('a task that holds a complete copy is waiting, until it ends', () => {
+  const task = { outcome: 'running', activity: 'waiting for the cutover' } as Task;
+  assert.equal(taskOutcome(task), 'waiting');
+  assert.equal(taskOutcome({ ...task, activity: 'copying' }), 'running');
+  assert.equal(taskOutcome({ ...task, outcome: 'done' }), 'done');
+});
