@@ -1,1 +1,0 @@
-export{j as Create}from"./app-CTM_spXA.js";

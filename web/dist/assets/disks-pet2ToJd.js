@@ -1,1 +1,0 @@
-export{t as CreateDisk}from"./disks-61hR9pd9.js";

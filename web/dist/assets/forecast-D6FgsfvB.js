@@ -1,0 +1,1 @@
+export{n as WhatIf}from"./forecast-Cn6Az5st.js";

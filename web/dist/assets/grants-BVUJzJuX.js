@@ -1,0 +1,1 @@
+export{t as AddGrant}from"./grants-DPu4wh3Y.js";

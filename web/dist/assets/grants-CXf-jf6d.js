@@ -1,1 +1,0 @@
-export{t as AddGrant}from"./grants-BwM7m6aB.js";

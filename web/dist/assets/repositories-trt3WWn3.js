@@ -1,0 +1,1 @@
+export{t as AddRepository}from"./repositories-uMCqDK3J.js";
