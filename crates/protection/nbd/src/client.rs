@@ -1,35 +1,63 @@
 //! The client's side of one connection.
 
-use std::io::{self, Read, Write};
+mod handshake;
+mod reply;
 
+use std::io::{self, ErrorKind, Read, Write};
+use std::ops::Range;
+
+pub use self::handshake::probe;
+use self::reply::Expected;
 use crate::REQUEST_BYTES_MAX;
 use crate::wire::*;
 
-/// The most option replies that are read, which bounds the handshake with a server that never finishes its answer.
-const REPLIES_MAX: usize = 64;
+/// The metadata context whose flags include [`STATE_ZERO`].
+pub const ALLOCATION_CONTEXT: &str = "base:allocation";
+/// The extent reads as zeros.
+pub const STATE_ZERO: u32 = 2;
+/// The extent was written, in a [`dirty_bitmap_context`].
+pub const STATE_DIRTY: u32 = 1;
 
-/// Reads one export, one request at a time. It is for servers that take reads of any alignment.
+/// The metadata context of one of QEMU's dirty bitmaps.
+pub fn dirty_bitmap_context(bitmap: &str) -> String {
+    format!("qemu:dirty-bitmap:{bitmap}")
+}
+
+/// A part of an export, and its status in a metadata context.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Extent {
+    pub range: Range<u64>,
+    pub flags: u32,
+}
+
+/// Uses one export, one request at a time. It is for servers that take requests of any alignment.
+///
+/// After an error of the kind `Other`, which the server has reported, the connection can still be used.
+/// `ConnectionAborted` means that the server is shutting down.
 #[derive(Debug)]
 pub struct Client<S> {
     stream: S,
     bytes: u64,
     cookie: u64,
+    /// The server's ID of the metadata context. With one, replies may be structured.
+    context: Option<u32>,
 }
 
 impl<S: Read + Write> Client<S> {
     /// Chooses `export`, or the server's default if that is empty. `NotFound` means that there is no such export.
     pub fn connect(mut stream: S, export: &str) -> io::Result<Self> {
-        if read_u64(&mut stream)? != INIT_MAGIC
-            || read_u64(&mut stream)? != OPTION_MAGIC
-            || read_u16(&mut stream)? & FLAG_FIXED_NEWSTYLE == 0
-        {
-            return Err(violation("the server does not offer the fixed newstyle handshake"));
-        }
-        let flags = u32::from(FLAG_FIXED_NEWSTYLE).to_be_bytes();
-        let go = counted(&[counted(export.as_bytes()), vec![0, 0]].concat());
-        send(&mut stream, &[&flags, &OPTION_MAGIC.to_be_bytes(), &OPT_GO.to_be_bytes(), &go])?;
-        let bytes = read_size(&mut stream, export)?;
-        Ok(Self { stream, bytes, cookie: 0 })
+        handshake::greet(&mut stream)?;
+        let bytes = handshake::go(&mut stream, export)?;
+        Ok(Self { stream, bytes, cookie: 0, context: None })
+    }
+
+    /// Like [`Self::connect`], and chooses the metadata context of [`Self::block_status`]. `Unsupported` means that the
+    /// server does not offer it.
+    pub fn with_context(mut stream: S, export: &str, context: &str) -> io::Result<Self> {
+        handshake::greet(&mut stream)?;
+        let context = handshake::choose_context(&mut stream, export, context)?;
+        let bytes = handshake::go(&mut stream, export)?;
+        Ok(Self { stream, bytes, cookie: 0, context: Some(context) })
     }
 
     /// The size of the export.
@@ -37,69 +65,64 @@ impl<S: Read + Write> Client<S> {
         self.bytes
     }
 
-    /// Fills all of `into`. After an error of the kind `Other`, which the server has reported, the connection can
-    /// still be used.
+    /// Fills all of `into`.
     pub fn read(&mut self, mut offset: u64, into: &mut [u8]) -> io::Result<()> {
         for part in into.chunks_mut(REQUEST_BYTES_MAX as usize) {
-            self.request(CMD_READ, offset, part.len() as u32)?;
-            let header: [u8; 16] = read_array(&mut self.stream)?;
-            let fields = &mut header.as_slice();
-            let (magic, error, cookie) = (read_u32(fields)?, read_u32(fields)?, read_u64(fields)?);
-            if magic != SIMPLE_REPLY_MAGIC || cookie != self.cookie {
-                return Err(violation("a reply does not match its request"));
-            }
-            if error != 0 {
-                let text = format!("NBD: the read at offset {offset} failed with error {error}");
-                return Err(io::Error::other(text));
-            }
-            self.stream.read_exact(part)?;
+            let length = part.len() as u32;
+            self.request(CMD_READ, offset, length, &[])?;
+            self.receive(offset, &mut Expected::Data { into: part, filled: Vec::new() })?;
+            offset = offset.saturating_add(length.into());
+        }
+        Ok(())
+    }
+
+    /// Writes all of `data`, without a flush.
+    pub fn write(&mut self, mut offset: u64, data: &[u8]) -> io::Result<()> {
+        for part in data.chunks(REQUEST_BYTES_MAX as usize) {
+            self.request(CMD_WRITE, offset, part.len() as u32, part)?;
+            self.receive(offset, &mut Expected::Nothing)?;
             offset = offset.saturating_add(part.len() as u64);
         }
         Ok(())
     }
 
-    /// Tells the server that there are no more requests.
-    pub fn disconnect(mut self) -> io::Result<()> {
-        self.request(CMD_DISC, 0, 0)
+    /// Returns at least one extent. They begin at `offset`, have no gaps, and cover at most `bytes_max` of the export.
+    pub fn block_status(&mut self, offset: u64, bytes_max: u32) -> io::Result<Vec<Extent>> {
+        let length = self.bytes.saturating_sub(offset).min(bytes_max.into());
+        if self.context.is_none() || length == 0 {
+            let text = format!("NBD: there is no block status at offset {offset}");
+            return Err(io::Error::new(ErrorKind::InvalidInput, text));
+        }
+        self.request(CMD_BLOCK_STATUS, offset, length as u32, &[])?;
+        let mut extents = Vec::new();
+        self.receive(
+            offset,
+            &mut Expected::Status { end: offset + length, extents: &mut extents },
+        )?;
+        Ok(extents)
     }
 
-    fn request(&mut self, command: u16, offset: u64, length: u32) -> io::Result<()> {
+    /// Tells the server that there are no more requests.
+    pub fn disconnect(mut self) -> io::Result<()> {
+        self.request(CMD_DISC, 0, 0, &[])
+    }
+
+    fn request(&mut self, command: u16, offset: u64, length: u32, data: &[u8]) -> io::Result<()> {
         self.cookie += 1;
-        let fields: [&[u8]; 6] = [
+        let fields: [&[u8]; 7] = [
             &REQUEST_MAGIC.to_be_bytes(),
             &[0, 0],
             &command.to_be_bytes(),
             &self.cookie.to_be_bytes(),
             &offset.to_be_bytes(),
             &length.to_be_bytes(),
+            data,
         ];
         send(&mut self.stream, &fields)
     }
-}
 
-/// Reads the server's replies to the option `GO`, and returns the size of the export.
-fn read_size(stream: &mut impl Read, export: &str) -> io::Result<u64> {
-    let mut bytes = None;
-    for _ in 0..REPLIES_MAX {
-        if read_u64(stream)? != OPTION_REPLY_MAGIC || read_u32(stream)? != OPT_GO {
-            return Err(violation("a reply does not match its option"));
-        }
-        let kind = read_u32(stream)?;
-        let data = read_counted(stream)?;
-        let fields = &mut data.as_slice();
-        match kind {
-            REP_ACK => return bytes.ok_or_else(|| violation("the server has named no size")),
-            REP_INFO if read_u16(fields)? == INFO_EXPORT => bytes = Some(read_u64(fields)?),
-            REP_ERR_UNKNOWN => {
-                let text = format!("NBD: the server has no export {export:?}");
-                return Err(io::Error::new(io::ErrorKind::NotFound, text));
-            }
-            REP_ERROR.. => {
-                let reason = String::from_utf8_lossy(&data);
-                return Err(io::Error::other(format!("NBD: {export:?} is refused: {reason:?}")));
-            }
-            _ => {}
-        }
+    fn receive(&mut self, offset: u64, expected: &mut Expected<'_>) -> io::Result<()> {
+        let request = reply::Request { cookie: self.cookie, offset, context: self.context };
+        request.receive(&mut self.stream, expected)
     }
-    Err(violation("the server has sent too many replies"))
 }

@@ -1,5 +1,6 @@
-//! Serves and reads disks over the NBD protocol: read-only, blocking, with the fixed newstyle handshake and simple
-//! replies. The specification is `doc/proto.md` of <https://github.com/NetworkBlockDevice/nbd>.
+//! Serves and reads disks over the NBD protocol: blocking, with the fixed newstyle handshake. The server is read-only and
+//! sends simple replies. The client also takes structured replies, for the block status of one metadata context. The
+//! specification is `doc/proto.md` of <https://github.com/NetworkBlockDevice/nbd>.
 //!
 //! There is no TLS and no authentication: whoever can connect can read.
 #![forbid(unsafe_code)]
@@ -8,7 +9,9 @@ mod client;
 mod server;
 mod wire;
 
-pub use client::Client;
+pub use client::{
+    ALLOCATION_CONTEXT, Client, Extent, STATE_DIRTY, STATE_ZERO, dirty_bitmap_context, probe,
+};
 pub use server::{Exports, serve};
 
 /// The maximum length of one read request. It is also the limit that clients assume if they do not ask for one.

@@ -3,12 +3,15 @@
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::fd::OwnedFd;
+use std::os::unix::fs::FileExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::process::{Command, Output};
 use std::{fs, thread};
 
-use bellwether_nbd::{Client, Exports, REQUEST_BYTES_MAX, serve};
+use bellwether_nbd::{
+    ALLOCATION_CONTEXT, Client, Exports, Extent, REQUEST_BYTES_MAX, STATE_ZERO, serve,
+};
 
 const FIRST_BYTES: u64 = (3 << 20) + 512;
 const HUGE_BYTES: u64 = 1 << 40;
@@ -212,4 +215,100 @@ fn the_client_reads_from_qemu() {
     assert!(read(&mut client, 0, data.len()).unwrap() == data);
     client.disconnect().unwrap();
     assert!(server.wait().unwrap().success());
+}
+
+#[test]
+fn the_client_gets_holes_and_their_status_from_qemu() {
+    let dir = tempfile::tempdir().unwrap();
+    let (socket, disk) = (dir.path().join("socket"), dir.path().join("disk"));
+    let file = fs::File::create(&disk).unwrap();
+    file.write_all_at(&pattern(0, 1 << 20), 1 << 20).unwrap();
+    let mut server = qemu_nbd(&socket, &disk);
+    let stream = UnixStream::connect(&socket).unwrap();
+    let mut client = Client::with_context(stream, "disk", ALLOCATION_CONTEXT).unwrap();
+    let extents = client.block_status(512, u32::MAX).unwrap();
+    let zeros =
+        Vec::from_iter(extents.into_iter().map(|it| (it.range, it.flags & STATE_ZERO != 0)));
+    assert_eq!(zeros, [(512..1 << 20, true), (1 << 20..2 << 20, false)]);
+    assert_eq!(read(&mut client, 2 << 20, 1).unwrap_err().kind(), ErrorKind::Other);
+    let mut data = vec![1; 2 << 20];
+    client.read(0, &mut data).unwrap();
+    assert!(data == fs::read(&disk).unwrap());
+    client.disconnect().unwrap();
+    assert!(server.wait().unwrap().success());
+}
+
+#[test]
+fn a_server_without_metadata_contexts_is_reported() {
+    let (ours, theirs) = UnixStream::pair().unwrap();
+    thread::spawn(move || serve(theirs, &Disks));
+    let error = Client::with_context(ours, "", ALLOCATION_CONTEXT).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Unsupported);
+}
+
+/// A chunk of the reply to the first request, with a payload of these numbers.
+fn chunk(is_last: bool, kind: u16, payload: &[u32]) -> Vec<u8> {
+    let start = [0x668e_33ef, u32::from(is_last) << 16 | u32::from(kind), 0, 1];
+    let words = [&start, &[payload.len() as u32 * 4][..], payload].concat();
+    words.into_iter().flat_map(u32::to_be_bytes).collect()
+}
+
+/// A client of an export of 64 bytes with the context 9, whose server then sends `chunks`.
+fn scripted(chunks: &[Vec<u8>]) -> Client<Script<'static>> {
+    let reply = |option: u32, kind: u32, data: &[u8]| {
+        let header = [0x0003_e889, 0x0455_65a9, option, kind, data.len() as u32];
+        [&header.map(u32::to_be_bytes).concat(), data].concat()
+    };
+    let says = [
+        b"NBDMAGICIHAVEOPT\0\x01".to_vec(),
+        reply(8, 1, b""),
+        reply(10, 4, b"\0\0\0\x09c"),
+        reply(10, 1, b""),
+        reply(7, 3, b"\0\0\0\0\0\0\0\0\0\x40\0\0"),
+        reply(7, 1, b""),
+        chunks.concat(),
+    ];
+    Client::with_context(Script { says: says.concat().leak(), received: Vec::new() }, "", "c")
+        .unwrap()
+}
+
+#[test]
+fn the_chunks_of_a_read_must_cover_it_exactly_once() {
+    let (data, hole) =
+        (|at| chunk(false, 1, &[0, at, 7]), |at, bytes| chunk(false, 2, &[0, at, bytes]));
+    let end = || chunk(true, 0, &[]);
+    let mut into = [1; 8];
+    scripted(&[data(12), hole(8, 4), end()]).read(8, &mut into).unwrap();
+    assert_eq!(into, [0, 0, 0, 0, 0, 0, 0, 7]);
+    for (index, chunks) in [
+        vec![data(8), end()],
+        vec![data(8), data(8), end()],
+        vec![data(4)],
+        vec![data(13)],
+        vec![hole(8, u32::MAX)],
+        vec![chunk(true, 5, &[9, 8, 0])],
+        vec![chunk(true, 0x8001, &[5, 3 << 16])],
+        vec![chunk(false, 0, &[]).repeat(70_000)],
+    ]
+    .iter()
+    .enumerate()
+    {
+        let error = scripted(chunks).read(8, &mut into).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::InvalidData, "{index}");
+    }
+    let shutdown = scripted(&[chunk(false, 0x8001, &[108, 0]), end()]).read(8, &mut into);
+    assert_eq!(shutdown.unwrap_err().kind(), ErrorKind::ConnectionAborted);
+}
+
+#[test]
+fn a_block_status_stays_within_its_request() {
+    let status = |payload: &[u32]| scripted(&[chunk(true, 5, payload)]).block_status(8, 100);
+    let expected = [Extent { range: 8..24, flags: 1 }, Extent { range: 24..64, flags: 0 }];
+    assert_eq!(status(&[9, 16, 1, u32::MAX, 0]).unwrap(), expected);
+    let too_many = [vec![9], vec![1; (2 << 20) + 2]].concat();
+    for payload in [&[9][..], &[9, 16], &[8, 16, 0], &[9, 0, 0], &[9, 56, 0, 1, 0], &too_many] {
+        assert_eq!(status(payload).unwrap_err().kind(), ErrorKind::InvalidData);
+    }
+    let nothing = scripted(&[chunk(true, 0, &[])]).block_status(8, 100);
+    assert_eq!(nothing.unwrap_err().kind(), ErrorKind::InvalidData);
 }
