@@ -1,6 +1,7 @@
 //! Runs the test guest under QEMU with KVM, so that benchmarks can compare our VMM with QEMU.
 
 mod qmp;
+mod storage_daemon;
 
 use std::fs::{self, File};
 use std::io;
@@ -11,6 +12,7 @@ use std::time::Duration;
 use crate::wait::retry_every;
 
 pub use qmp::Qmp;
+pub use storage_daemon::StorageDaemon;
 
 const PROGRAM: &str = "qemu-system-x86_64";
 /// Where `cargo xtask` unpacks QEMU if QEMU cannot be installed on this machine.
