@@ -118,7 +118,7 @@ impl Image {
         self.invalid(format!("is in a backing chain that loops or has over {LINKS_MAX} images"))
     }
 
-    fn is_device(&self) -> bool {
+    pub(crate) fn is_device(&self) -> bool {
         self.file.metadata().is_ok_and(|it| it.file_type().is_block_device())
     }
 
@@ -161,9 +161,9 @@ impl Walk<'_> {
                 let data = names.data_file.map(find).transpose()?;
                 complete::check(self.job, image, format, data)?;
                 if let Some(data) = data {
-                    node["data-file"] = self.protocol(data)?;
+                    node["data-file"] = self.qemu.protocol(data)?;
                 }
-                (self.protocol(image)?, names.backing)
+                (self.qemu.protocol(image)?, names.backing)
             }
             Format::Vmdk => {
                 complete::check(self.job, image, format, None)?;
@@ -171,7 +171,7 @@ impl Walk<'_> {
             }
             _ => {
                 complete::check(self.job, image, format, None)?;
-                (self.protocol(image)?, None)
+                (self.qemu.protocol(image)?, None)
             }
         };
         node["file"] = file;
@@ -193,7 +193,7 @@ impl Walk<'_> {
         let descriptor = vmdk::Descriptor::read(image)?;
         let backing = descriptor.backing();
         if descriptor.extents.is_empty() {
-            return Ok((self.protocol(image)?, backing));
+            return Ok((self.qemu.protocol(image)?, backing));
         }
         let mut paths = Vec::new();
         for extent in &descriptor.extents {
@@ -204,13 +204,7 @@ impl Walk<'_> {
         let copy = self.job.file()?;
         copy.write_all_at(descriptor.render(&paths).as_bytes(), 0)
             .map_err(self.job.unwritable())?;
-        Ok((self.protocol(&Image::unnamed(copy, image.name.clone()))?, backing))
-    }
-
-    /// QEMU's block options for reading the raw bytes of a file (the protocol layer).
-    fn protocol(&mut self, image: &Image) -> Result<Value, Error> {
-        let driver = if image.is_device() { "host_device" } else { "file" };
-        Ok(json!({ "driver": driver, "filename": self.qemu.share(&image.file, &image.name)? }))
+        Ok((self.qemu.protocol(&Image::unnamed(copy, image.name.clone()))?, backing))
     }
 }
 

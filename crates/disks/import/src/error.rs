@@ -57,6 +57,12 @@ pub enum Error {
         excerpt(disk)
     )]
     BaseChanged { disk: String },
+    /// The QEMU of a running source cannot be used.
+    #[error("{reason}")]
+    Qemu { reason: String, remedy: &'static str },
+    /// The copy can resume, from the new QEMU or from the files.
+    #[error("the source's QEMU has exited, restarted or closed the connection")]
+    QemuEnded,
     #[error("qemu-img is not installed")]
     NoQemuImg,
     #[error("qemu-img failed: {0}")]
@@ -118,7 +124,8 @@ impl Error {
             Self::BaseChanged { .. } => {
                 "if it is still the right disk, add --compare, which reads all of it".into()
             }
-            Self::SourceRuns { remedy, .. } => (*remedy).into(),
+            Self::SourceRuns { remedy, .. } | Self::Qemu { remedy, .. } => (*remedy).into(),
+            Self::QemuEnded => "repeat the command to resume the copy".into(),
             _ => return None,
         })
     }

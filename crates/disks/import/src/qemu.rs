@@ -1,16 +1,20 @@
-//! Runs `qemu-img` on open files, which it reaches as `/proc/self/fd/N`.
+//! Runs `qemu-img` and `qemu-nbd` on open files, which they reach as `/proc/self/fd/N`.
 
-use std::fs::File;
+use std::fs::{File, Permissions};
 use std::io::{self, ErrorKind, Read};
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
+use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::io::{Errno, FdFlags, fcntl_setfd};
-use serde_json::Value;
+use rustix::io::{Errno, FdFlags, fcntl_dupfd_cloexec, fcntl_setfd};
+use serde_json::{Value, json};
 
 use crate::job::read_at;
-use crate::{Error, Format, Job};
+use crate::{Error, Format, Image, Job};
 
 /// The resource limits for inspecting an image. Reading its headers needs little, but a crafted image can ask for much
 /// more.
@@ -23,6 +27,13 @@ const READ_ANY_FILE: [&str; 2] = ["--inh-caps=+dac_read_search", "--ambient-caps
 const CANCEL_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
 /// How much of each output stream is kept.
 const OUTPUT_BYTES_MAX: usize = 64 << 10;
+/// How long an NBD server may be silent.
+pub(crate) const NBD_TIMEOUT: Duration = Duration::from_secs(120);
+/// Runs a command with the listening socket on its standard input as descriptor 3, as systemd's socket activation does.
+const WITH_LISTENER: [&str; 4] =
+    ["sh", "-c", "LISTEN_FDS=1 LISTEN_PID=$$ exec \"$@\" 3<&0 0<&1", "sh"];
+/// The lowest descriptor of a shared file, which leaves 3 to the listening socket.
+const SHARED_FD_MIN: i32 = 4;
 
 /// A run of `qemu-img`, with the files that it inherits.
 pub(crate) struct Qemu<'a> {
@@ -49,20 +60,66 @@ impl<'a> Qemu<'a> {
                 let step = format!("reading {name}");
                 self.job.store(&step, self.job.read(&step, file)?)?
             }
-            _ => file.try_clone().map_err(failed)?,
+            // Every child of this process inherits the copy, which therefore must not share the file's locks.
+            Ok(reopened) => reopened,
+            Err(_) => file.try_clone().map_err(failed)?,
         };
+        let copy = File::from(fcntl_dupfd_cloexec(copy, SHARED_FD_MIN).map_err(failed)?);
         fcntl_setfd(&copy, FdFlags::empty()).map_err(failed)?;
         let path = descriptor_path(&copy);
         self.files.push((copy, name.to_owned()));
         Ok(path)
     }
 
-    /// The virtual size of an image.
-    pub fn size(&self, format: Format, image: &str) -> Result<u64, Error> {
+    /// Shares a file, and returns QEMU's block options for reading its raw bytes (the protocol layer).
+    pub fn protocol(&mut self, image: &Image) -> Result<Value, Error> {
+        let driver = if image.is_device() { "host_device" } else { "file" };
+        Ok(json!({ "driver": driver, "filename": self.share(&image.file, &image.name)? }))
+    }
+
+    /// The output of `qemu-img info`.
+    pub fn info(&self, format: Format, image: &str) -> Result<Value, Error> {
         let words = ["qemu-img", "info", "--output=json", "-f", format.driver(), image];
         let output = self.run(&[&INFO_LIMITS[..], &words].concat(), "checking the image", 0)?;
-        let info: Value = serde_json::from_slice(&output).map_err(failed)?;
+        serde_json::from_slice(&output).map_err(failed)
+    }
+
+    /// The virtual size of an image.
+    pub fn size(&self, format: Format, image: &str) -> Result<u64, Error> {
+        let info = self.info(format, image)?;
         info["virtual-size"].as_u64().ok_or_else(|| failed("it reported no size"))
+    }
+
+    /// Runs `qemu-nbd`, which is at `program`, while `work` uses the only connection that it can get.
+    pub fn with_nbd<T>(
+        &self,
+        program: &Path,
+        options: &[&str],
+        work: impl FnOnce(&UnixStream) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        const STEP: &str = "running qemu-nbd";
+        let (listener, stream) = connected_listener().map_err(Error::during(STEP))?;
+        let words = [&self.confinement()[..], &INFO_LIMITS, &WITH_LISTENER].concat();
+        let errors = self.job.file()?;
+        let mut child = Command::new(words[0])
+            .args(&words[1..])
+            .arg(program)
+            .args(options)
+            .stdin(OwnedFd::from(listener))
+            .stdout(Stdio::null())
+            .stderr(errors.try_clone().map_err(Error::during(STEP))?)
+            .spawn()
+            .map_err(Error::during(STEP))?;
+        let outcome = work(&stream);
+        let _ended_already = child.kill();
+        child.wait().map_err(Error::during(STEP))?;
+        if let Err(Error::Io { .. }) = outcome
+            && let Ok(output) = read_at(&errors, 0, OUTPUT_BYTES_MAX as u64)
+            && let Some(cause) = cause(&String::from_utf8_lossy(&output))
+        {
+            return Err(Error::during(STEP)(io::Error::other(self.with_names(cause))));
+        }
+        outcome
     }
 
     /// Converts an image of `bytes` bytes into a temporary file. `output` has the options for its format.
@@ -158,6 +215,19 @@ impl<'a> Qemu<'a> {
 /// The path at which a process can reopen one of its files.
 pub(crate) fn descriptor_path(file: &File) -> String {
     format!("/proc/self/fd/{}", file.as_raw_fd())
+}
+
+/// A listening socket without a name, and the one connection that waits for it.
+fn connected_listener() -> io::Result<(UnixListener, UnixStream)> {
+    let private = Permissions::from_mode(0o700);
+    let directory = tempfile::Builder::new().prefix("bell-").permissions(private).tempdir()?;
+    // The directory's own path may be too long for a socket.
+    let opened = File::open(directory.path())?;
+    let path = format!("{}/nbd", descriptor_path(&opened));
+    let listener = UnixListener::bind(&path)?;
+    let stream = UnixStream::connect(&path)?;
+    stream.set_read_timeout(Some(NBD_TIMEOUT))?;
+    Ok((listener, stream))
 }
 
 fn failed(reason: impl ToString) -> Error {

@@ -10,6 +10,7 @@ mod hyperv;
 mod kvm;
 mod libvirt;
 mod proxmox;
+pub mod qemu;
 mod vlans;
 mod vmx;
 

@@ -6,6 +6,7 @@ mod fetch;
 mod formats;
 mod incomplete;
 mod ova;
+mod running_qemu;
 mod source_disks;
 
 use std::ops::ControlFlow;
