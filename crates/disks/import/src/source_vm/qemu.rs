@@ -70,7 +70,7 @@ impl Default for Host {
     }
 }
 
-/// What this host knows of a VM.
+/// A VM's state and settings on this host.
 #[derive(Debug)]
 pub struct Status {
     pub state: State,

@@ -21,7 +21,7 @@ pub(super) struct Request {
     pub context: Option<u32>,
 }
 
-/// What a successful reply has, and where it goes.
+/// The contents of a successful reply, and their destination.
 pub(super) enum Expected<'a> {
     Nothing,
     /// `filled` lists the parts of `into` that have arrived.

@@ -23,7 +23,7 @@ const STATUS_BYTES: u32 = 1 << 30;
 const FEATURES_OFFSET: usize = 79;
 const FEATURE_EXTERNAL_DATA: u8 = 1 << 2;
 
-/// What has changed on a disk since its mark.
+/// The changes of a disk since its mark.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum BitmapChanges {
     /// At most these ranges.
