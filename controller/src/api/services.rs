@@ -153,6 +153,9 @@ serve_scoped! {
     service Transfers {
         type ImportUrlStream = Work;
         type ImportVmStream = Work;
+        type TestWarmImportStream = Work;
+        type CutOverVmStream = Work;
+        type HashWarmDiskStream = Replies<v1::BlockHashes>;
         type ExportVmStream = Work;
         type DownloadExportStream = Replies<v1::DataFrame>;
 
@@ -160,6 +163,12 @@ serve_scoped! {
         fn plan_import(v1::PlanImportRequest) -> v1::ImportPlan = transfer::appliance::plan_import;
         fn import_vm(v1::VmImportRequest) -> Work = transfer::source_vm::import_vm;
         fn plan_vm_import(v1::VmImportRequest) -> v1::VmImportPlan = transfer::source_vm::plan_vm_import;
+        fn list_warm_imports(v1::ListWarmImportsRequest) -> v1::WarmImports
+            = transfer::source_vm::list_warm_imports;
+        fn test_warm_import(v1::WarmTestRequest) -> Work = transfer::source_vm::test_warm_import;
+        fn plan_cutover(v1::CutoverRequest) -> v1::VmImportPlan = transfer::source_vm::plan_cutover;
+        fn cut_over_vm(v1::CutoverRequest) -> Work = transfer::source_vm::cut_over_vm;
+        fn hash_warm_disk(v1::WarmDiskRequest) -> Replies<v1::BlockHashes> = transfer::source_vm::hash_warm_disk;
         fn export_vm(v1::ExportRequest) -> Work = transfer::export::export_vm;
         fn download_export(v1::DownloadExportRequest) -> Replies<v1::DataFrame>
             = transfer::download::download_export;

@@ -56,6 +56,7 @@ pub struct NewVolumes {
 }
 
 /// A volume that is recorded and has no file yet, and the node that is to write it.
+#[derive(Clone)]
 pub struct Target {
     pub file: v1::FileRef,
     pub worker: Worker,
@@ -240,7 +241,12 @@ impl NewVolumes {
 
     /// The path of the volume that a task has recorded under the key `role`.
     pub fn recall(task: &Task, role: &str) -> Option<String> {
-        task.recall(&format!("volume for {role}"))
+        task.read(|work| Self::recorded_in(work, role))
+    }
+
+    /// Like `recall`, for any task in the replicated state.
+    pub fn recorded_in(work: &work::Work, role: &str) -> Option<String> {
+        prost::Message::decode(work.steps.get(&format!("volume for {role}"))?.as_slice()).ok()
     }
 
     /// Commits a change, as a step of the task if there is one.

@@ -26,7 +26,7 @@ use crate::tasks::job::run_task;
 use crate::tasks::{Begin, Job, Step, Task, job};
 use crate::transfer::appliance::check_appliance_options;
 use crate::transfer::movers::require_conversions;
-use crate::transfer::upload::take_attempts;
+use crate::transfer::upload::receive_staged;
 use crate::vms::start::create_and_start;
 
 pub const IMPORT: Job = job!(Import, import_from_url);
@@ -71,9 +71,9 @@ pub async fn import_url(
     requester: &Requester,
     request: v1::ImportRequest,
 ) -> Result<BoxStream<v1::WorkProgress>, Error> {
-    if request.source_vm.is_some() {
-        let text = "`source_vm` does not apply to a URL; use `ImportVm`";
-        return Err(Error::invalid(text).with_field("source_vm"));
+    if source_vm::applies_to(&request) {
+        let text = "`source_vm`, `cutover` and `warm_test` do not apply to a URL; use their own operations";
+        return Err(Error::invalid(text));
     }
     run_task(controller, requester, &IMPORT, &request).await
 }
@@ -84,7 +84,7 @@ async fn import_from_url(
     request: v1::ImportRequest,
     task: &Arc<Task>,
 ) -> Result<v1::WorkProgress, Error> {
-    if request.source_vm.is_some() {
+    if source_vm::applies_to(&request) {
         return source_vm::import(controller, requester, task, request, None).await;
     }
     requester.scope.require(Permission::VolumeManage, "", "an import")?;
@@ -209,17 +209,10 @@ impl Import<'_> {
             Product::Vm => None,
         };
         let staged = self.volume(VolumeKind::Upload, &self.task.suffix());
-        let source = new.add(SOURCE, staged, None).await?.file;
-        if self.task.recall::<()>(STORED).is_none() {
-            match upload {
-                Some(header) => {
-                    take_attempts(&self.task.controller, self.task, &source.path, header).await?
-                }
-                None => self.task.retry_while_locked(|| self.fetch(&source)).await?,
-            }
-            self.task.note(Step::new(STORED, &())).await?;
-        }
-        super::upload::note_stored(self.task);
+        let source = match upload {
+            Some(header) => receive_staged(self.task, new, staged, header).await?,
+            None => self.fetch_staged(new, staged).await?,
+        };
         let job = v1::ImportJob {
             source: Some(source),
             name: self.source.rsplit('/').next().filter(|it| !it.is_empty()).unwrap_or(name).into(),
@@ -260,6 +253,19 @@ impl Import<'_> {
 
     pub fn volume(&self, kind: VolumeKind, name: &str) -> Volume {
         new_volumes::volume(kind, name, &self.request.storage, &self.source)
+    }
+
+    async fn fetch_staged(
+        &self,
+        new: &mut NewVolumes,
+        staged: Volume,
+    ) -> Result<v1::FileRef, Error> {
+        let file = new.add(SOURCE, staged, None).await?.file;
+        if self.task.recall::<()>(STORED).is_none() {
+            self.task.retry_while_locked(|| self.fetch(&file)).await?;
+            self.task.note(Step::new(STORED, &())).await?;
+        }
+        Ok(file)
     }
 
     async fn fetch(&self, target: &v1::FileRef) -> Result<(), Error> {

@@ -47,23 +47,37 @@ pub async fn run(
         |node: &Node| can_import(node) && vm.is_none_or(|spec| spec.may_run_on(node.id));
     let work = async {
         let node = mover::node_seeing(&task.controller, storages, is_suitable).await?;
-        run_on(task, &node, job).await
+        let mut described = None;
+        let each = |output| {
+            if let Output::Appliance(appliance) = output {
+                described = Some(appliance);
+            }
+        };
+        run_on(task, &node, job, each).await?;
+        Ok(described)
     };
     task.unless_cancelled(work).await
 }
 
-/// Like [`run`], on this node. It does not watch for a cancellation.
-pub async fn run_on(task: &Task, node: &Node, job: Job) -> Result<Option<v1::Appliance>, Error> {
+/// Runs a job on this node, and passes its outputs other than progress to `each`. It does not watch for a cancellation.
+pub async fn run_on(
+    task: &Task,
+    node: &Node,
+    job: Job,
+    mut each: impl FnMut(Output),
+) -> Result<(), Error> {
     let job = v1::MoverJob { kind: Some(job), ..Default::default() };
     let mut mover = Mover::start(&task.controller, node, job).await?;
-    let mut described = None;
     let each = |output| match output {
         Output::Progress(it) => task.progress.report(it.step, it.bytes, it.total_bytes),
-        Output::Appliance(appliance) => described = Some(appliance),
-        _ => {}
+        other => each(other),
     };
-    mover.drain(each).await?;
-    Ok(described)
+    mover.drain(each).await.map(drop)
+}
+
+/// Like [`run_on`], for a job without outputs whose files an earlier leader's mover may still have locked.
+pub async fn write_on(task: &Task, node: &Node, job: Job) -> Result<(), Error> {
+    task.retry_while_locked(|| task.unless_cancelled(run_on(task, node, job.clone(), drop))).await
 }
 
 /// Asks the agent how many bytes of a file are already stored. For a file that a data mover writes, any nonzero value

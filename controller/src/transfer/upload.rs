@@ -19,6 +19,7 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::import::{Product, SOURCE, SOURCE_CHARS_MAX, STORED};
 use super::movers::{can_convert, stored_bytes};
+use super::source_vm;
 use crate::base::commit::require_catalog;
 use crate::base::controller::Controller;
 use crate::base::error::{Error, ErrorKind, not_started};
@@ -28,7 +29,7 @@ use crate::scope::Requester;
 use crate::storage::new_volumes::{self, NewVolumes, Target};
 use crate::storage::volumes::{as_finished, worker_for};
 use crate::tasks::job::spawn_job;
-use crate::tasks::{Begin, Job, Reply, Running, Task, job};
+use crate::tasks::{Begin, Job, Reply, Running, Step, Task, job};
 use crate::transfer::import::import;
 
 pub const UPLOAD: Job = job!(Upload, receive);
@@ -62,8 +63,34 @@ impl Default for Attempts {
 #[derive(Default)]
 struct IsStored(watch::Sender<bool>);
 
+/// Stores an upload that a mover has yet to work on, and returns its file.
+pub(super) async fn receive_staged(
+    task: &Task,
+    new: &mut NewVolumes,
+    staged: Volume,
+    header: &v1::UploadHeader,
+) -> Result<v1::FileRef, Error> {
+    let file = new.add(SOURCE, staged, None).await?.file;
+    if task.recall::<()>(STORED).is_none() {
+        take_attempts(&task.controller, task, &file.path, header).await?;
+        task.note(Step::new(STORED, &())).await?;
+    }
+    note_stored(task);
+    Ok(file)
+}
+
+/// Ends the requests that only wait for the file to arrive.
 pub(super) fn note_stored(task: &Task) {
     task.parts.get::<IsStored>().0.send_replace(true);
+}
+
+/// The import that an upload brings the file for.
+pub(super) fn import_request(header: v1::UploadHeader) -> v1::ImportRequest {
+    let v1::UploadHeader { kind, name, storage, format, checksum, vm, source_vm, cutover, .. } =
+        header;
+    let format = if format.is_empty() { "raw".into() } else { format };
+    let rest = v1::ImportRequest::default();
+    v1::ImportRequest { kind, name, storage, format, checksum, vm, source_vm, cutover, ..rest }
 }
 
 /// Why an attempt has ended without a complete file.
@@ -152,7 +179,8 @@ fn find_upload(
     name: &str,
 ) -> Result<Option<(Arc<Task>, v1::UploadHeader)>, Error> {
     let header = |work: &Work| {
-        if work.operation != Operation::Upload {
+        // The upload of a cutover has the same name as that of its warm copy.
+        if work.operation != Operation::Upload || source_vm::awaits_cutover(work) {
             return None;
         }
         let request = work.request.as_ref()?;
@@ -202,22 +230,9 @@ async fn receive(
 ) -> Result<v1::WorkProgress, Error> {
     let is_raw = matches!(header.format.as_str(), "" | "raw") && header.checksum.is_empty();
     let (Product::Volume(kind), true) = (Product::of(&header.kind)?, is_raw) else {
-        let v1::UploadHeader { kind, name, storage, format, checksum, vm, source_vm, .. } =
-            header.clone();
-        let format = if format.is_empty() { "raw".into() } else { format };
-        let request = v1::ImportRequest {
-            kind,
-            name,
-            storage,
-            format,
-            checksum,
-            vm,
-            source_vm,
-            ..Default::default()
-        };
-        if request.source_vm.is_some() {
-            return super::source_vm::import(controller, requester, task, request, Some(&header))
-                .await;
+        let request = import_request(header.clone());
+        if source_vm::applies_to(&request) {
+            return source_vm::import(controller, requester, task, request, Some(&header)).await;
         }
         return import(controller, requester, task, request, &header.source, Some(&header)).await;
     };
@@ -241,7 +256,7 @@ async fn receive(
 }
 
 /// Receives the client's upload attempts, and returns when the file is complete.
-pub(super) async fn take_attempts(
+async fn take_attempts(
     controller: &Controller,
     task: &Task,
     path: &str,
@@ -335,12 +350,15 @@ fn checked(header: Option<v1::UploadHeader>) -> Result<v1::UploadHeader, Error> 
         Some(it) if it.bytes > VOLUME_BYTES_MAX => "an upload can have at most 64 TiB",
         Some(it) if it.name.is_empty() => "the upload has no name",
         Some(it)
-            if it.source_vm.is_some()
+            if (it.source_vm.is_some() || it.cutover.is_some())
                 && (it.kind != "vm"
                     || !it.checksum.is_empty()
                     || !matches!(it.format.as_str(), "" | "raw")) =>
         {
-            "an upload with `source_vm` has the kind vm, the format raw, and no checksum"
+            "an upload with `source_vm` or `cutover` has the kind vm, the format raw, and no checksum"
+        }
+        Some(it) if it.cutover.as_ref().is_some_and(|cutover| cutover.name != it.name) => {
+            "the upload and its `cutover` have different names"
         }
         Some(it) if it.resume_key.len() > KEY_BYTES_MAX => {
             "a resume key can have at most 256 bytes"

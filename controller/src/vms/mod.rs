@@ -29,3 +29,4 @@ pub mod sharing;
 pub mod standby;
 pub mod start;
 pub mod temporary;
+pub mod test_boot;

@@ -5,22 +5,24 @@
 
 use std::ops::Bound;
 
-use bellwether_core::{Outcome, State, TaskKind};
+use bellwether_core::{Desired, Outcome, State, TaskKind};
 use bellwether_proto::v1;
-use bellwether_types::TaskId;
+use bellwether_types::{TaskId, VmId};
 use futures::future::BoxFuture;
 
 use crate::base::commit::until;
 use crate::base::controller::Controller;
 use crate::base::error::Error;
-use crate::scope::Scope;
 use crate::scope::lookup::find_vm;
+use crate::scope::{Requester, Scope};
 use crate::tasks::{Step, Task};
-use crate::vms::lifecycle::task_change;
+use crate::vms::lifecycle::{start_vm, task_change};
 
 pub mod reboot;
 
 const CREATED: &str = "created";
+/// The step of [`start_as_step`].
+pub const STARTED_STEP: &str = "start";
 
 /// The step that creates a VM. It is the last one unless the task `continues`, as it does to start the VM.
 pub fn created(done: &v1::WorkProgress, continues: bool) -> Step {
@@ -110,6 +112,27 @@ pub async fn start_created(
         done.notes.push(note);
     }
     Ok(done)
+}
+
+/// Starts a VM once, in a way that leaves `work` free to be cancelled. Returns the VM's task, unless it is running.
+pub async fn start_as_step(
+    controller: &Controller,
+    requester: &Requester,
+    id: VmId,
+    work: &Task,
+) -> Result<Option<TaskId>, Error> {
+    let mut start = work.recall::<u64>(STARTED_STEP);
+    if start.is_none() {
+        let vm = find_vm(controller, &requester.scope, &id.to_string())?;
+        let number = if work.is_resumed && vm.desired == Desired::Running {
+            task_number(vm.task)
+        } else {
+            let request = v1::StartVmRequest { vm: id.to_string(), ..Default::default() };
+            start_vm(controller, requester, request, work.by.clone()).await?.task
+        };
+        start = Some(work.once(STARTED_STEP, number).await?);
+    }
+    Ok(start.filter(|number| *number != 0).map(TaskId))
 }
 
 /// A task's ID in a protobuf message, where 0 means that there is no task.

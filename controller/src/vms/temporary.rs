@@ -28,6 +28,8 @@ use crate::vms::lifecycle::stop_vm;
 
 /// With its task's suffix, the name of a restore test's VM and network.
 pub const RESTORE_TEST_PREFIX: &str = "restore-test-";
+/// The same for the test of a warm import.
+pub const IMPORT_TEST_PREFIX: &str = "import-test-";
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 const DELETION_MAX: Duration = Duration::from_secs(180);
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(2);
@@ -201,14 +203,15 @@ fn abandoned(state: &State) -> Vec<Abandoned> {
     found
 }
 
-/// The networks of restore tests that have ended, once no VM uses them.
+/// The networks of tests that have ended, once no VM uses them.
 fn abandoned_networks(state: &State) -> Vec<String> {
     let mut found = Vec::new();
     if state.version < TEST_VMS || state.is_recovering() {
         return found;
     }
     for (name, network) in &state.catalog.networks {
-        let Some(suffix) = name.strip_prefix(RESTORE_TEST_PREFIX) else { continue };
+        let suffix = name.strip_prefix(RESTORE_TEST_PREFIX);
+        let Some(suffix) = suffix.or(name.strip_prefix(IMPORT_TEST_PREFIX)) else { continue };
         let is_suffix =
             u32::from_str_radix(suffix, 16).is_ok_and(|it| format!("{it:08x}") == suffix);
         let is_isolated = network.overlay.as_ref().is_some_and(|it| !it.nat);

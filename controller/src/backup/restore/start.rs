@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use bellwether_core::Desired;
-use bellwether_proto::v1;
 use bellwether_types::{TaskId, VmId};
 use tokio::time::{Instant, sleep};
 
@@ -11,11 +10,9 @@ use crate::backup::service::create::restore_progress;
 use crate::base::controller::Controller;
 use crate::base::error::Error;
 use crate::scope::Requester;
-use crate::scope::lookup::find_vm;
 use crate::tasks::{Report, Task};
-use crate::vms::lifecycle::start_vm;
+use crate::vms::start::start_as_step;
 
-pub(super) const STARTED_STEP: &str = "start";
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The task fails after waiting this long for a stalled restore, or for a VM that cannot start. The cluster still keeps
 /// trying.
@@ -48,14 +45,10 @@ pub(super) async fn start_restored(
             "VM {name} was created from the backup, but {why}; see `bell vm show {name}`"
         ))
     };
-    let stored_task = match work.recall(STARTED_STEP) {
-        Some(task) => task,
-        None => match start_unless_starting(controller, requester, id, work).await {
-            Ok(task) => work.once(STARTED_STEP, task).await?,
-            Err(error) => return Err(unfinished(&format!("not started: {}", error.message()))),
-        },
+    let start = match start_as_step(controller, requester, id, work).await {
+        Ok(start) => start,
+        Err(error) => return Err(unfinished(&format!("not started: {}", error.message()))),
     };
-    let start = if stored_task == 0 { None } else { Some(TaskId(stored_task)) };
     let mut advanced_at = Instant::now();
     loop {
         let report = match watch_restore(controller, id, start) {
@@ -75,22 +68,6 @@ pub(super) async fn start_restored(
         work.progress.update(|it| *it = Report { task: it.task, ..report });
         sleep(POLL_INTERVAL).await;
     }
-}
-
-/// Starts the VM unless it is already starting or running. Returns what [`STARTED_STEP`] stores: the ID of the VM's
-/// task, or 0 if the VM is running.
-async fn start_unless_starting(
-    controller: &Controller,
-    requester: &Requester,
-    id: VmId,
-    work: &Task,
-) -> Result<u64, Error> {
-    let vm = find_vm(controller, &requester.scope, &id.to_string())?;
-    if work.is_resumed && vm.desired == Desired::Running {
-        return Ok(vm.task.map_or(0, |task| task.0));
-    }
-    let request = v1::StartVmRequest { vm: id.to_string(), ..Default::default() };
-    Ok(start_vm(controller, requester, request, work.by.clone()).await?.task)
 }
 
 /// `start` is the task that starts the VM, unless the VM was running already.

@@ -7,50 +7,38 @@
 //! The last step also follows a failure or a cancellation. A new leader continues the test. A failure is
 //! recorded only if the backup is damaged, or the test VM fails on a node that answers.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
+use bellwether_core::State;
 use bellwether_core::backup::{BackupChange, RestoreTest, check_test_wait};
 use bellwether_core::command::Change;
-use bellwether_core::placement::planner::{self, PlacementRequest};
 use bellwether_core::tasks::work::Target;
-use bellwether_core::version::TEST_VMS;
-use bellwether_core::vm::portable::{PortableVm, Purpose};
-use bellwether_core::{Desired, Place, State, Vm};
+use bellwether_core::vm::portable::Purpose;
 use bellwether_proto::v1;
-use bellwether_types::capability::NETWORKS;
-use bellwether_types::{RestartPolicy, VmId};
 use prost::Message;
-use tokio::time::{Instant, sleep};
 
 use super::RESTORED_STEP;
-use super::start::STARTED_STEP;
-use crate::backup::mover::{self, Access};
+use crate::backup::mover::Access;
 use crate::backup::restore::files::{plan_files, write_files};
 use crate::backup::restore::start::start_restored;
 use crate::backup::restore::{check_restore, draft_restore};
 use crate::backup::service::Reports;
 use crate::backup::{self, damage, record, repository};
-use crate::base::agents;
 use crate::base::clock::wall_ms;
 use crate::base::commit::refusal;
 use crate::base::controller::Controller;
 use crate::base::error::{Error, ErrorKind};
-use crate::network::service::{create_network, delete_network};
 use crate::scope::Requester;
-use crate::scope::lookup::find_vm;
 use crate::storage::new_volumes::NewVolumes;
 use crate::tasks::job::run_task;
 use crate::tasks::{self, Begin, Step, Task, job};
 use crate::vms::provision::commit_provision;
-use crate::vms::temporary;
-use crate::vms::temporary::{check_can_test, delete_test_vm, mark_test_vm, unless_interrupted};
+use crate::vms::start::STARTED_STEP;
+use crate::vms::temporary::{self, check_can_test};
+use crate::vms::test_boot::{TestVm, why_no_node};
 
 pub const TEST: tasks::Job = job!(TestRestore, boot_backup);
 
-const WAIT_S_DEFAULT: u32 = 600;
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const BACKUP_STEP: &str = "backup";
 /// Its value is the test's error, or empty.
 const RECORDED_STEP: &str = "recorded";
@@ -74,26 +62,23 @@ async fn boot_backup(
     request: v1::TestRestoreRequest,
     task: &Arc<Task>,
 ) -> Result<v1::BackupProgress, Error> {
-    let name = format!("{}{}", temporary::RESTORE_TEST_PREFIX, task.suffix());
+    let vm = TestVm::of(task, temporary::RESTORE_TEST_PREFIX);
     let (backup, mut notes) = match task.recall(BACKUP_STEP) {
         Some(backup) => (backup, Vec::new()),
-        None => begin_trial(controller, &request, &name, task).await?,
+        None => begin_trial(controller, &request, &vm.name, task).await?,
     };
-    // The caller needs the rights for a restore, but none for the network or the clean-up.
-    let own = Requester::unlimited(requester.by.clone());
-    let trial = Trial { caller: requester, own, task, name, id: task.new_vm_id(0), backup };
-    let wait_s = if request.wait_s == 0 { WAIT_S_DEFAULT } else { request.wait_s };
+    let trial = Trial { caller: requester, task, vm, backup };
     let error = if let Some(error) = task.recall::<String>(RECORDED_STEP) {
         Ok(error)
     } else if let Some(error) = task.recall::<String>(INCONCLUSIVE_STEP) {
         Err(Error::refused(error))
     } else {
-        trial.record(Box::pin(trial.boot(wait_s, &mut notes)).await).await
+        trial.record(Box::pin(trial.boot(request.wait_s, &mut notes)).await).await
     };
     damage::end_read(task, task.value(RESTORED_STEP).is_some()).await;
     let outcome =
         error.and_then(|it: String| if it.is_empty() { Ok(()) } else { Err(Error::refused(it)) });
-    match (outcome, trial.clean_up().await) {
+    match (outcome, trial.vm.clean_up().await) {
         (Ok(()), Ok(())) => Ok(v1::BackupProgress {
             backups: vec![trial.backup],
             backup_count: 1,
@@ -133,11 +118,8 @@ async fn begin_trial(
 
 struct Trial<'a> {
     caller: &'a Requester,
-    own: Requester,
     task: &'a Arc<Task>,
-    /// The name of the temporary VM, and of its network.
-    name: String,
-    id: VmId,
+    vm: TestVm<'a>,
     backup: v1::Backup,
 }
 
@@ -147,39 +129,11 @@ impl Trial<'_> {
             self.restore(notes).await?;
         }
         let run = async {
-            start_restored(&self.task.controller, &self.own, self.id, &self.name, self.task)
-                .await?;
-            self.await_agent(wait_s).await
+            let TestVm { own, id, name, .. } = &self.vm;
+            start_restored(&self.task.controller, own, *id, name, self.task).await?;
+            self.vm.await_agent(wait_s).await
         };
-        let interruption = |state: &State| self.interruption(state);
-        self.task
-            .unless_cancelled(unless_interrupted(&self.task.controller, interruption, run))
-            .await
-    }
-
-    /// Returns why the test cannot run, if the cause is the cluster and not the backup.
-    fn interruption(&self, state: &State) -> Option<String> {
-        if let Some(why) = temporary::shut_down(state) {
-            return Some(why);
-        }
-        let Some(vm) = state.vms.get(&self.id) else {
-            if self.task.recall::<()>(RESTORED_STEP).is_some() {
-                return Some("the test VM was deleted".into());
-            }
-            return if mover::nodes(state).is_empty() {
-                Some("no node is online".to_owned())
-            } else {
-                None
-            };
-        };
-        let is_saved = matches!(vm.place, Place::Sealed { .. }) && vm.task.is_none();
-        if is_saved || state.shutdown.parked.contains_key(&vm.id) {
-            return Some("the test VM was saved or shut down".into());
-        }
-        if vm.pending.is_some() && vm.place == Place::Stopped {
-            return why_no_node(state, vm);
-        }
-        temporary::lost_node(state, vm)
+        self.vm.unless_interrupted(run).await
     }
 
     async fn restore(&self, notes: &mut Vec<String>) -> Result<(), Error> {
@@ -195,7 +149,7 @@ impl Trial<'_> {
             notes.push("the VM had no NICs, because no node manages networks".into());
         }
         let request = v1::RestoreBackupRequest {
-            name: self.name.clone(),
+            name: self.vm.name.clone(),
             no_nics,
             start: true,
             copy_first: true,
@@ -204,14 +158,10 @@ impl Trial<'_> {
         let order =
             super::Order { access, request, backup: backup.clone(), purpose: Purpose::Test };
         let mut restore = draft_restore(controller, order, &record, task)?;
-        let portable = PortableVm::of(&controller.state(), &restore.vm).for_purpose(Purpose::Test);
-        restore.vm = portable.into_vm(self.id).0;
-        restore.vm.spec.restart = RestartPolicy::default();
-        restore.vm.profile.heartbeat_restart_s = 0;
+        restore.vm = self.vm.draft(&restore.vm);
         restore.vm.profile.description =
             format!("A temporary copy of VM {}, for a restore test", backup.vm_name);
         restore.is_test = true;
-        mark_test_vm(controller, &mut restore.vm, task);
         // A quarantine limits the nodes that can run the VM.
         restore.settings.quarantine(controller, &mut restore.vm, &task.by).await?;
         // No original file is reused, because the backup must be enough by itself.
@@ -235,27 +185,10 @@ impl Trial<'_> {
 
     /// Moves the recorded NICs to a new, isolated network. Returns false if there are none, or no node could run that.
     async fn isolate(&self, record: &mut v1::BackedUpVm) -> Result<bool, Error> {
-        let is_possible = self
-            .task
-            .controller
-            .state()
-            .nodes
-            .values()
-            .any(|it| it.capabilities.contains(NETWORKS));
-        if record.networks.is_empty() || !is_possible {
+        if record.networks.is_empty() {
             return Ok(false);
         }
-        if !(self.task.is_resumed && self.has_network()) {
-            let (name, kind) = (self.name.clone(), "isolated".into());
-            create_network(
-                &self.task.controller,
-                &self.own,
-                v1::CreateNetworkRequest { name, kind, ..<_>::default() },
-            )
-            .await?;
-        }
-        let bridge =
-            self.task.controller.state().network(&self.name).map_err(refusal)?.bridge.clone();
+        let Some(bridge) = self.vm.create_network().await? else { return Ok(false) };
         // Otherwise the trunks would return from the record's values.
         record.recover_named_settings();
         for nic in record.spec.iter_mut().flat_map(|it| &mut it.nics) {
@@ -266,53 +199,8 @@ impl Trial<'_> {
                 ..<_>::default()
             };
         }
-        record.networks.iter_mut().for_each(|it| it.network.clone_from(&self.name));
+        record.networks.iter_mut().for_each(|it| it.network.clone_from(&self.vm.name));
         Ok(true)
-    }
-
-    fn has_network(&self) -> bool {
-        self.task.controller.state().network(&self.name).is_ok()
-    }
-
-    async fn await_agent(&self, wait_s: u32) -> Result<(), Error> {
-        self.task.progress.step("waiting for the guest agent");
-        let deadline = Instant::now() + Duration::from_secs(wait_s.into());
-        while Instant::now() < deadline {
-            let vm = find_vm(&self.task.controller, &self.own.scope, &self.id.to_string())?;
-            if vm.desired != Desired::Running || vm.halted.is_some() {
-                return Err(Error::refused("the guest stopped before its agent answered"));
-            }
-            let has_agent = |it: &bellwether_core::state::Runner| {
-                self.task
-                    .controller
-                    .observed()
-                    .report(it.node, vm.id, it.epoch)
-                    .is_some_and(|it| it.guest_agent)
-            };
-            if vm.place.runner().is_some_and(has_agent) {
-                return Ok(());
-            }
-            sleep(POLL_INTERVAL).await;
-        }
-        self.check_node_answers().await?;
-        Err(Error::refused(format!(
-            "the guest agent did not answer within {wait_s} s; check that the guest starts qemu-guest-agent, or allow \
-             more time"
-        )))
-    }
-
-    /// Fails if the test VM's node was lost too recently for the cluster to know.
-    async fn check_node_answers(&self) -> Result<(), Error> {
-        let (controller, vm) = (
-            &self.task.controller,
-            find_vm(&self.task.controller, &self.own.scope, &self.id.to_string())?,
-        );
-        let node = vm.place.runner().and_then(|it| controller.state().nodes.get(&it.node).cloned());
-        let Some(node) = node else { return Ok(()) };
-        match agents::inspect_in_detail(controller, &node, &vm.spec).await {
-            Ok(_) => Ok(()),
-            Err(_) => Err(Error::aborted(format!("node {} is unreachable", node.name))),
-        }
     }
 
     /// The test's error, if this failure says nothing about the backup.
@@ -321,7 +209,7 @@ impl Trial<'_> {
         let why = match failure.kind() {
             ErrorKind::Denied | ErrorKind::Exhausted => return Some(failure.clone()),
             ErrorKind::Aborted => failure.message().to_owned(),
-            _ => match self.interruption(&state) {
+            _ => match self.vm.interruption(&state, self.task.value(RESTORED_STEP).is_some()) {
                 Some(why) => why,
                 None if self.task.recall::<u64>(STARTED_STEP).is_some() => return None,
                 None if is_damage(&state, &self.backup, failure) => return None,
@@ -368,28 +256,6 @@ impl Trial<'_> {
         }
         Ok(text)
     }
-
-    async fn clean_up(&self) -> Result<(), Error> {
-        let is_marked = self.task.controller.state().version >= TEST_VMS;
-        let also = if self.has_network() && !is_marked {
-            Some(format!(", and then `bell network delete {}`", self.name))
-        } else {
-            None
-        };
-        let deleted = delete_test_vm(&self.task.controller, &self.own, self.id, self.task).await;
-        deleted.map_err(|it| {
-            Error::aborted(format!("{}{}", it.message(), also.unwrap_or_default()))
-        })?;
-        if self.has_network() {
-            delete_network(
-                &self.task.controller,
-                &self.own,
-                v1::NetworkRequest { name: self.name.clone() },
-            )
-            .await?;
-        }
-        Ok(())
-    }
 }
 
 /// Whether the backup is the cause of a failure before the test VM's start. A data mover's damage is recorded before
@@ -397,16 +263,6 @@ impl Trial<'_> {
 fn is_damage(state: &State, backup: &v1::Backup, failure: &Error) -> bool {
     let repository = state.backups.repositories.get(&backup.repository);
     record::is_unreadable(failure) || repository.is_some_and(|it| it.damaged.contains(&backup.id))
-}
-
-/// Why no node can run the test VM now, if none can. A node on which its start has failed counts as able, because the
-/// backup may be the cause.
-fn why_no_node(state: &State, vm: &Vm) -> Option<String> {
-    let tried = BTreeSet::new();
-    let request =
-        PlacementRequest { vm, wanted: None, tried: &tried, leaving: None, task: vm.task };
-    let none = planner::choose(state, &request).err()?;
-    Some(format!("no node can run the test VM: {}", none.why()))
 }
 
 #[cfg(test)]

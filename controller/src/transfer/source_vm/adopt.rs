@@ -92,11 +92,17 @@ fn check_file(
 
 /// Asks a node about the files, and adds its refusal or the need for a confirmation to the plan.
 pub async fn check(controller: &Controller, findings: &Findings, plan: &mut Plan) {
+    let converts = plan.converts;
     if plan.reply.method != ADOPT || !plan.reply.blockers.is_empty() {
         return;
     }
     match has_reflinks(controller, findings, plan).await {
         Ok(true) => {}
+        Ok(false) if converts => plan.reply.blockers.push(format!(
+            "storage {} has no reflinks, so a conversion would change the only copy of its disks; {COPY_INSTEAD}, or \
+             do not convert it",
+            plan.reply.storage
+        )),
         Ok(false) => {
             plan.reply.needs_confirmation = true;
             plan.reply.differences.push(format!(
@@ -141,8 +147,9 @@ pub async fn take(
     targets: &[Target],
 ) -> Result<(), Error> {
     let worker = Worker::on(controller, &findings.node)?;
+    let may_link = request.source.moves_files && !request.source.convert;
     for (disk, target) in findings.disks.iter().zip(targets) {
-        call(&worker, Step::Take, &target.file, &disk.raw_path, request.source.moves_files).await?;
+        call(&worker, Step::Take, &target.file, &disk.raw_path, may_link).await?;
     }
     Ok(())
 }

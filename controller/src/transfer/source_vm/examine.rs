@@ -33,6 +33,12 @@ pub struct Findings {
     pub disks: Vec<v1::FoundDisk>,
     pub not_found: String,
     pub refusal: String,
+    /// For a warm import: one for each of `disks`.
+    pub marks: Vec<v1::CopyMark>,
+    /// For a cutover: one for each of `disks`.
+    pub changes: Vec<v1::DiskChanges>,
+    pub has_guestfish: bool,
+    pub has_virt_v2v: bool,
 }
 
 impl Findings {
@@ -41,7 +47,8 @@ impl Findings {
     }
 }
 
-/// Returns the findings of the first node that has found the disks, or else of the first that has answered.
+/// Returns the findings of the first node that has found the disks and can convert the guest if that is wanted. Failing
+/// that, one that has found them is preferred to any other that has answered.
 pub async fn examine(controller: &Controller, request: &Request) -> Result<Findings, Error> {
     let _turn = controller.part::<Examinations>().0.acquire().await;
     let mut nodes = mover::nodes(&controller.state());
@@ -51,7 +58,12 @@ pub async fn examine(controller: &Controller, request: &Request) -> Result<Findi
     ));
     for node in nodes.into_iter().take(NODES_ASKED_MAX) {
         match examine_on(controller, request, node).await {
-            Ok(findings) if findings.not_found.is_empty() => return Ok(findings),
+            Ok(findings) if findings.not_found.is_empty() => {
+                if findings.has_virt_v2v || !request.source.convert {
+                    return Ok(findings);
+                }
+                outcome = Ok(findings);
+            }
             Err(error) if error.kind() == ErrorKind::Invalid => return Err(error),
             _ if outcome.is_ok() => {}
             other => outcome = other,
@@ -76,13 +88,32 @@ pub async fn examine_on(
         }
     };
     mover.drain(each).await?;
-    let Some(v1::SourceReport { vm: Some(vm), disks, not_found, refusal }) = report else {
-        return Err(Error::internal("the data mover has described no VM"));
-    };
+    let report = report.unwrap_or_default();
+    let v1::SourceReport {
+        vm,
+        disks,
+        not_found,
+        refusal,
+        marks,
+        changes,
+        has_guestfish,
+        has_virt_v2v,
+    } = report;
+    let vm = vm.ok_or_else(|| Error::internal("the data mover has described no VM"))?;
     if !disks.is_empty() && disks.len() != vm.disks.len() {
         return Err(Error::internal("the data mover has reported the wrong number of disks"));
     }
-    Ok(Findings { node, vm, disks, not_found, refusal })
+    Ok(Findings {
+        node,
+        vm,
+        disks,
+        not_found,
+        refusal,
+        marks,
+        changes,
+        has_guestfish,
+        has_virt_v2v,
+    })
 }
 
 /// The job that only reports.
@@ -90,6 +121,7 @@ pub fn job(controller: &Controller, request: &Request) -> Result<v1::SourceVmJob
     let default = controller.state().storage(DEFAULT_STORAGE).map_err(refusal)?;
     Ok(v1::SourceVmJob {
         source: Some(request.source.clone()),
+        update: request.update.clone(),
         storage: default.path.display().to_string(),
         ..Default::default()
     })

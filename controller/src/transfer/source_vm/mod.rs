@@ -6,14 +6,19 @@
 //!                                      \-- adopt:  reflink or hard link, examine again --> create --> release
 //! ```
 //!
-//! Until the VM exists, the source is only read, so a failure or a cancellation removes only the new volumes.
+//! Until the VM exists, the source keeps its files, so a failure or a cancellation removes only the new volumes. A warm
+//! import stops before it creates the VM, and a cutover does the rest (ADR 0070).
 
 mod adopt;
+mod cutover;
 mod examine;
+mod guest;
 mod nics;
 mod plan;
 mod run;
 mod settings;
+mod trial;
+mod warm;
 
 use std::sync::Arc;
 
@@ -23,8 +28,12 @@ use bellwether_import::source_vm::DESCRIPTION_BYTES_MAX;
 use bellwether_proto::v1;
 use bellwether_types::DISKS_MAX;
 use bellwether_types::text::excerpt;
+use prost::Message;
 
-pub(super) use self::run::import;
+pub use self::cutover::{cut_over_vm, plan_cutover};
+pub use self::trial::test_warm_import;
+pub(super) use self::warm::awaits_cutover;
+pub use self::warm::{hash_warm_disk, list_warm_imports};
 use super::appliance::check_appliance_options;
 use super::import::IMPORT;
 use crate::base::commit::refusal;
@@ -32,6 +41,7 @@ use crate::base::controller::Controller;
 use crate::base::error::Error;
 use crate::base::rpc::BoxStream;
 use crate::scope::{Requester, Scope};
+use crate::tasks::Task;
 use crate::tasks::job::run_task;
 use crate::vms::provision::new_id;
 
@@ -40,6 +50,8 @@ const PATH_BYTES_MAX: usize = 4096;
 const FILE_NAME_BYTES_MAX: usize = 255;
 const MAPPINGS_MAX: usize = 1024;
 const MAPPING_BYTES_MAX: usize = 512;
+/// The limit on each part of a request that the cluster only stores for the client.
+const NOTES_BYTES_MAX: usize = 64 << 10;
 
 /// A request whose form and options are valid.
 struct Request {
@@ -51,6 +63,42 @@ struct Request {
     has_storage: bool,
     /// With the pool filled in.
     options: v1::ApplianceOptions,
+    /// Set for a cutover.
+    update: Option<v1::WarmUpdate>,
+}
+
+pub(super) fn applies_to(request: &v1::ImportRequest) -> bool {
+    request.source_vm.is_some() || request.cutover.is_some() || request.warm_test.is_some()
+}
+
+/// Carries out the task of a request that this module [applies to](applies_to).
+pub(super) async fn import(
+    controller: &Controller,
+    requester: &Requester,
+    task: &Arc<Task>,
+    request: v1::ImportRequest,
+    upload: Option<&v1::UploadHeader>,
+) -> Result<v1::WorkProgress, Error> {
+    let stored = upload.map_or_else(|| request.encode_to_vec(), Message::encode_to_vec);
+    let call = Call { controller, scope: &requester.scope, task, stored, upload };
+    if let Some(test) = request.warm_test {
+        Box::pin(trial::run(&call, test)).await
+    } else if let Some(cutover) = request.cutover {
+        Box::pin(cutover::run(&call, cutover)).await
+    } else {
+        Box::pin(run::run(&call, request)).await
+    }
+}
+
+/// One run of a task, on one leader.
+struct Call<'a> {
+    controller: &'a Controller,
+    scope: &'a Scope,
+    task: &'a Arc<Task>,
+    /// The request, as the next leader needs it.
+    stored: Vec<u8>,
+    /// The header of the upload that brings the data, if one does.
+    upload: Option<&'a v1::UploadHeader>,
 }
 
 pub async fn import_vm(
@@ -84,7 +132,8 @@ pub async fn plan_vm_import(
 fn stored_form(request: v1::VmImportRequest) -> v1::ImportRequest {
     let v1::VmImportRequest { source, name, storage, vm, keep_running, detach } = request;
     // Once it has created the VM, the task must also take the files from the source, under whichever leader.
-    let keep_running = keep_running || source.as_ref().is_some_and(|it| it.adopt && it.moves_files);
+    let moves_files = source.as_ref().is_some_and(|it| it.adopt && it.moves_files);
+    let keep_running = keep_running || moves_files || source.as_ref().is_some_and(|it| it.warm);
     v1::ImportRequest {
         kind: "vm".into(),
         source_vm: Some(source.unwrap_or_default()),
@@ -112,10 +161,14 @@ impl Request {
             let text = "only an OVA has configurations; leave that option out";
             return Err(Error::invalid(text).with_field("configuration"));
         }
+        if source.warm && source.adopt {
+            let text = "an adoption copies nothing, so it cannot be warm; choose one of the two";
+            return Err(Error::invalid(text).with_field("warm"));
+        }
         scope.require(Permission::VolumeManage, "", "an import")?;
         let has_storage = !storage.is_empty();
         check_appliance_options(controller, scope, "", &mut storage, &mut options)?;
-        Ok(Self { source, name, storage, has_storage, options })
+        Ok(Self { source, name, storage, has_storage, options, update: None })
     }
 }
 
@@ -148,15 +201,25 @@ fn check_limits(source: &v1::ImportSource) -> Result<(), Error> {
             return invalid("directories", text);
         }
     }
-    let is_long = |(from, to): (&String, &String)| from.len() + to.len() > MAPPING_BYTES_MAX;
-    if source.networks.len() > MAPPINGS_MAX || source.networks.iter().any(is_long) {
+    let mut longest = 0;
+    for (from, to) in &source.networks {
+        longest = longest.max(from.len() + to.len());
+    }
+    if source.networks.len() > MAPPINGS_MAX || longest > MAPPING_BYTES_MAX {
         let text = format!(
             "the network mappings are too large; give at most {MAPPINGS_MAX}, of {MAPPING_BYTES_MAX} bytes each"
         );
         return invalid("networks", text);
     }
-    if source.uploaded_bytes.len() > DISKS_MAX {
+    if source.uploaded_bytes.len().max(source.uploaded_sector_bytes.len()) > DISKS_MAX {
         return invalid("uploaded_bytes", format!("a VM has at most {DISKS_MAX} disks"));
+    }
+    if source.origin.as_ref().map_or(0, Message::encoded_len) > NOTES_BYTES_MAX {
+        return invalid("origin", "the origin exceeds 64 KiB; give fewer directories".into());
+    }
+    let marks_bytes: usize = source.marks.iter().map(Message::encoded_len).sum();
+    if source.marks.len() > DISKS_MAX || marks_bytes > NOTES_BYTES_MAX {
+        return invalid("marks", "the marks are too large; give one for each disk".into());
     }
     Ok(())
 }

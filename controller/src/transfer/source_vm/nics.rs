@@ -165,6 +165,7 @@ mod tests {
             storage: String::new(),
             has_storage: false,
             options: Default::default(),
+            update: None,
         };
         let source = v1::SourceNic { network: "vmbr0".into(), vlan, ..Default::default() };
         connect(&state, &request, &source).map(|(nic, _)| (nic.bridge, nic.vlan))
@@ -191,6 +192,7 @@ mod tests {
             storage: String::new(),
             has_storage: false,
             options: Default::default(),
+            update: None,
         };
         let (network, trunk) = ("vmbr0".into(), "20-29,10".into());
         let source = v1::SourceNic { network, trunk, ..Default::default() };

@@ -8,7 +8,7 @@ use bellwether_types::size::{SECTOR_BYTES, describe};
 use bellwether_types::text::shorten;
 
 use super::examine::Findings;
-use super::{Request, adopt, nics, settings};
+use super::{Request, adopt, guest, nics, settings};
 use crate::base::commit::refusal;
 use crate::base::controller::Controller;
 use crate::base::error::Error;
@@ -27,6 +27,8 @@ pub const UPLOAD: &str = "upload";
 /// The rates that the expected downtime assumes. The manual states them.
 const COPY_BYTES_PER_S: u64 = 200 << 20;
 const UPLOAD_BYTES_PER_S: u64 = 100 << 20;
+/// How much of a disk is assumed to change between a warm copy and its cutover.
+const CHANGED_PERCENT: u64 = 1;
 /// Limits on each list of sentences. They derive from the source's files, and end up in the replicated state.
 const SENTENCES_MAX: usize = 48;
 const SENTENCE_CHARS_MAX: usize = 600;
@@ -38,7 +40,10 @@ pub struct Plan {
     /// The size of each disk; empty if it is unknown.
     pub disk_bytes: Vec<u64>,
     /// About how much space the disks need on the storage.
-    needed_bytes: u64,
+    pub needed_bytes: u64,
+    /// How much of the disks' size counts against the pool's quota already.
+    pub counted_bytes: u64,
+    pub converts: bool,
 }
 
 pub fn plan(
@@ -63,6 +68,8 @@ pub fn plan(
         reply.differences.push(format!("Its name becomes `{}`", reply.name));
     }
     let disk_bytes = plan_disks(controller, request, findings, &mut reply);
+    check_stopped(request, findings, &mut reply);
+    guest::plan(request, findings, &mut reply);
     let vm = match draft(controller, scope, id, request, findings, &mut reply) {
         Ok(drafted) => Some(drafted),
         Err(error) => {
@@ -75,10 +82,33 @@ pub fn plan(
     }
     let needed_bytes = match reply.method.as_str() {
         COPY => stored_bytes(findings),
+        // Several disks arrive in one file, which is then split.
+        UPLOAD if disk_bytes.len() > 1 => request.source.stored_bytes.saturating_mul(2),
         UPLOAD => request.source.stored_bytes,
         _ => 0,
     };
-    Plan { reply, vm, disk_bytes, needed_bytes }
+    Plan { reply, vm, disk_bytes, needed_bytes, counted_bytes: 0, converts: request.source.convert }
+}
+
+fn check_stopped(request: &Request, findings: &Findings, reply: &mut v1::VmImportPlan) {
+    let source = &findings.vm;
+    let is_frozen = source.disks.iter().all(|disk| !disk.frozen_file.is_empty());
+    let may_run = request.source.warm && (is_frozen || reply.method == UPLOAD);
+    if !source.runs.is_empty() && !may_run {
+        reply.blockers.push(source.runs.clone());
+    }
+    let is_on_device = findings.disks.iter().any(|disk| disk.is_on_device);
+    reply.may_run_unnoticed = !request.source.warm && (source.takes_no_locks || is_on_device);
+}
+
+/// The marks of a warm import: the node's for the disks that it reads, and otherwise the client's.
+pub fn marks<'a>(request: &'a Request, findings: &'a Findings) -> &'a [v1::CopyMark] {
+    if findings.disks.is_empty() { &request.source.marks } else { &findings.marks }
+}
+
+/// How long it takes to bring this much data by the plan's method.
+pub fn duration_s(reply: &v1::VmImportPlan, bytes: u64) -> u64 {
+    bytes.div_ceil(if reply.method == UPLOAD { UPLOAD_BYTES_PER_S } else { COPY_BYTES_PER_S })
 }
 
 /// Chooses the method and the storage, and returns the size of each disk.
@@ -108,15 +138,20 @@ fn plan_disks(
     } else if is_found {
         reply.method = COPY.into();
         if !findings.disks.is_empty() {
-            reply.downtime_s = Some(stored_bytes(findings).div_ceil(COPY_BYTES_PER_S));
+            reply.downtime_s = Some(duration_s(reply, stored_bytes(findings)));
         }
     } else {
         reply.method = UPLOAD.into();
         reply.why_upload.clone_from(&findings.not_found);
         sizes.clone_from(&source.uploaded_bytes);
         if !sizes.is_empty() {
-            reply.downtime_s = Some(source.stored_bytes.div_ceil(UPLOAD_BYTES_PER_S));
+            reply.downtime_s = Some(duration_s(reply, source.stored_bytes));
         }
+    }
+    let lists_changes = |it: &v1::CopyMark| !it.bitmap.is_empty() || !it.version.is_empty();
+    let marks = marks(request, findings);
+    if source.warm && !marks.is_empty() && marks.iter().all(lists_changes) {
+        reply.downtime_s = reply.downtime_s.map(|all| all.div_ceil(100 / CHANGED_PERCENT));
     }
     for bytes in &sizes {
         if let Err(rejection) = bellwether_core::check_size(*bytes) {
@@ -155,9 +190,10 @@ fn draft(
         let state = controller.state();
         scope.check_storage(&state, &request.options.pool, &reply.storage)?;
         let nics = nics::map(&state, scope, request, &source.nics, reply);
-        settings::spec(&state, &request.options, findings, nics, reply)?
+        settings::spec(&state, request, findings, nics, reply)?
     };
-    let edit = settings::labels(source, reply);
+    let mut edit = settings::labels(source, reply);
+    edit.set_tags.extend(request.source.tags.clone());
     if reply.name.is_empty() {
         return Err(Error::invalid("its name has no letter or digit; give it another name"));
     }
@@ -186,12 +222,22 @@ fn draft(
 }
 
 impl Plan {
+    pub fn refuse_blockers(&self) -> Result<(), Error> {
+        match self.reply.blockers.as_slice() {
+            [] => Ok(()),
+            [only] => Err(Error::refused(only.clone())),
+            [first, others @ ..] => {
+                Err(Error::refused(format!("{first} (a dry run shows {} more)", others.len())))
+            }
+        }
+    }
+
     /// Adds the blockers that would otherwise show only after the copy. A resumed task skips this, because its own
     /// volumes and links would fail it.
     pub async fn check_before_start(&mut self, controller: &Controller, findings: &Findings) {
         let Some((vm, _)) = &self.vm else { return };
         let bytes = self.disk_bytes.iter().copied().fold(0, u64::saturating_add);
-        let growth = vm.share().plus(Amounts::disk(bytes));
+        let growth = vm.share().plus(Amounts::disk(bytes.saturating_sub(self.counted_bytes)));
         let quota = controller.state().check_quota(&vm.profile.pool, growth);
         if let Err(rejection) = quota {
             self.reply.blockers.push(rejection.text);

@@ -1,7 +1,6 @@
-//! The task that imports a source VM.
+//! The task that imports a source VM, and the steps that a cutover shares with it.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bellwether_core::Vm;
@@ -11,27 +10,26 @@ use bellwether_core::tasks::work;
 use bellwether_failpoint as failpoint;
 use bellwether_proto::v1;
 use bellwether_types::text::{excerpt, shorten};
-use prost::Message;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
 
 use super::examine::{self, Findings};
 use super::plan::{self, ADOPT, Plan, UPLOAD};
-use super::{Request, adopt};
+use super::{Call, Request, adopt, guest, settings, warm};
 use crate::backup::mover::Job;
-use crate::base::controller::Controller;
 use crate::base::error::Error;
-use crate::scope::Requester;
 use crate::storage::new_volumes::{self, NewVolumes, Target};
 use crate::tasks::{Begin, Step, Task};
-use crate::transfer::import::{SOURCE, SOURCE_CHARS_MAX, STORED};
+use crate::transfer::import::SOURCE_CHARS_MAX;
 use crate::transfer::movers::{self, stored_bytes};
-use crate::transfer::upload::{note_stored, take_attempts};
+use crate::transfer::upload::receive_staged;
 use crate::vms::provision::{commit_provision, free_disk_name, write_extras};
 use crate::vms::start::{create_once, created, start_created};
 
-/// The step that records the source's files as they were when the task began.
-const FILES: &str = "the source's files";
+/// The step that records the source's identity and files as they were when the task began.
+pub const FILES: &str = "the source's files";
+/// The step after which the task may itself write to a file that still has the source's name.
+const ADOPTED: &str = "adopted";
 /// More copies at once would only compete for the storage, and lengthen each VM's downtime.
 const COPIES_MAX: usize = 4;
 const RELEASE_WAIT_MAX: Duration = Duration::from_secs(600);
@@ -45,155 +43,191 @@ impl Default for Copies {
     }
 }
 
-/// An import whose plan has no blocker, and whose task has begun.
-struct Import<'a> {
-    task: &'a Arc<Task>,
-    request: Request,
-    findings: Findings,
-    /// The header of the upload that brings the disks, if one does.
-    upload: Option<&'a v1::UploadHeader>,
+/// An import or a cutover whose source has been examined.
+pub struct Import<'a> {
+    pub call: &'a Call<'a>,
+    pub request: Request,
+    pub findings: Findings,
 }
 
-pub async fn import(
-    controller: &Controller,
-    requester: &Requester,
-    task: &Arc<Task>,
-    request: v1::ImportRequest,
-    upload: Option<&v1::UploadHeader>,
-) -> Result<v1::WorkProgress, Error> {
-    let start = request.vm.as_ref().is_some_and(|it| it.start);
-    let moves_files = request.source_vm.as_ref().is_some_and(|it| it.adopt && it.moves_files);
-    let create = Box::pin(create(controller, requester, task, request, upload));
-    let done = create_once(task, create).await?;
+pub async fn run(call: &Call<'_>, request: v1::ImportRequest) -> Result<v1::WorkProgress, Error> {
+    let Call { controller, scope, task, .. } = call;
+    if task.read(warm::awaits_cutover) {
+        return warm::hold(task).await;
+    }
+    let source = request.source_vm.as_ref();
+    let is_warm = source.is_some_and(|it| it.warm);
+    let moves_files = source.is_some_and(|it| it.adopt && it.moves_files);
+    let start = !is_warm && request.vm.as_ref().is_some_and(|it| it.start);
+    let done = create_once(task, Box::pin(create(call, request))).await?;
+    if is_warm {
+        return warm::hold(task).await;
+    }
     if moves_files {
         release(task).await?;
     }
-    if start { start_created(controller, &requester.scope, task, done).await } else { Ok(done) }
+    if start { start_created(controller, scope, task, done).await } else { Ok(done) }
 }
 
-async fn create(
-    controller: &Controller,
-    requester: &Requester,
-    task: &Arc<Task>,
-    request: v1::ImportRequest,
-    upload: Option<&v1::UploadHeader>,
-) -> Result<v1::WorkProgress, Error> {
-    let scope = &requester.scope;
-    let stored = upload.map_or_else(|| request.encode_to_vec(), Message::encode_to_vec);
-    let request = Request::check(controller, scope, request)?;
-    if upload.is_none() || !request.source.directories.is_empty() {
-        scope.require(Permission::HostPaths, "", "reading disks on a node")?;
-    }
-    let findings = task.unless_cancelled(examine::examine(controller, &request)).await?;
-    let mut plan = plan::plan(controller, scope, task.new_vm_id(0), &request, &findings);
+/// Creates the VM, or for a warm import only its disks.
+async fn create(call: &Call<'_>, request: v1::ImportRequest) -> Result<v1::WorkProgress, Error> {
+    let Call { controller, scope, task, .. } = call;
+    let import = Import::examine(call, Request::check(controller, scope, request)?).await?;
+    let Import { request, findings, .. } = &import;
+    let mut plan = plan::plan(controller, scope, task.new_vm_id(0), request, findings);
     if !task.is_resumed {
-        plan.check_before_start(controller, &findings).await;
+        plan.check_before_start(controller, findings).await;
     }
-    refuse_blocked(&plan, &request, &findings, upload)?;
-    let mut files = v1::SourceReport::default();
-    for v1::FoundDisk { version, raw_path, .. } in findings.disks.clone() {
-        files.disks.push(v1::FoundDisk { version, raw_path, ..Default::default() });
+    import.refuse_blocked(&plan)?;
+    if call.upload.is_some_and(|it| plan.disk_bytes.iter().sum::<u64>() != it.bytes) {
+        return Err(wrong_upload());
     }
-    if task.once(FILES, files.clone()).await?.disks != files.disks {
-        return Err(changed());
+    import.record_files().await?;
+    let mut noun = "import";
+    if request.source.warm {
+        warm::record(&import, &plan).await?;
+        noun = "warm import";
     }
     let name = plan.reply.name.clone();
-    let subject = format!("import of VM {name} from {}", excerpt(&request.source.file_name));
+    let subject = format!("{noun} of VM {name} from {}", excerpt(&request.source.file_name));
     let (pool, targets) = (request.options.pool.clone(), vec![work::Target::NewVm(name)]);
-    task.begin(Begin { subject, pool, targets, request: stored }).await?;
+    task.begin(Begin { subject, pool, targets, request: call.stored.clone() }).await?;
     let mut new = NewVolumes::of_task(task);
-    let done = Import { task, request, findings, upload }.run(&mut new, plan).await;
+    let done = import.bring_disks(&mut new, plan).await;
     new.settle(done).await
 }
 
-fn refuse_blocked(
-    plan: &Plan,
-    request: &Request,
-    findings: &Findings,
-    upload: Option<&v1::UploadHeader>,
-) -> Result<(), Error> {
-    let reply = &plan.reply;
-    if let Some((first, others)) = reply.blockers.split_first() {
-        let more = match others.len() {
-            0 => String::new(),
-            count => format!(" (a dry run shows {count} more)"),
-        };
-        return Err(Error::refused(format!("{first}{more}")));
-    }
-    if reply.needs_confirmation && !request.source.moves_files {
-        return Err(Error::refused(format!(
-            "storage {} has no reflinks, so the source would lose its disks; confirm that with `moves_files`, or \
-             import it without `adopt`",
-            reply.storage
-        )));
-    }
-    let Some(header) = upload else {
-        if reply.method != UPLOAD {
-            return Ok(());
-        }
-        if reply.why_upload.is_empty() {
-            let text = "the request names no directory; give those that hold the disks";
-            return Err(Error::invalid(text).with_field("directories"));
-        }
-        return Err(Error::not_found(reply.why_upload.clone()).with_field("directories"));
-    };
-    let is_consistent = request.source.directories.is_empty()
-        && plan.disk_bytes.len() == findings.vm.disks.len()
-        && plan.disk_bytes.iter().sum::<u64>() == header.bytes;
-    if is_consistent {
-        return Ok(());
-    }
-    Err(Error::invalid(
-        "the upload does not match the VM's disks; give the size of each in `uploaded_bytes`, and no directories",
-    ))
+fn wrong_upload() -> Error {
+    Error::invalid(
+        "the upload does not match the VM's disks; give the size of each disk, and no directories",
+    )
 }
 
 fn changed() -> Error {
     Error::aborted(
-        "the source's disks have changed during the import; shut the source down, and import it again",
+        "the source's disks have changed during the import; shut the source down, and try again",
     )
 }
 
-impl Import<'_> {
-    async fn run(&self, new: &mut NewVolumes, plan: Plan) -> Result<v1::WorkProgress, Error> {
-        let controller = &self.task.controller;
-        let Plan { reply, vm, disk_bytes, .. } = plan;
-        let (mut vm, extras) = vm.ok_or_else(|| Error::internal("the plan has no VM"))?;
-        let targets = self.add_volumes(new, &vm, &reply.storage, &disk_bytes).await?;
-        if reply.method == ADOPT {
+impl<'a> Import<'a> {
+    pub async fn examine(call: &'a Call<'a>, request: Request) -> Result<Self, Error> {
+        if call.upload.is_none() || !request.source.directories.is_empty() {
+            call.scope.require(Permission::HostPaths, "", "reading disks on a node")?;
+        }
+        let examined = examine::examine(call.controller, &request);
+        let findings = call.task.unless_cancelled(examined).await?;
+        Ok(Self { call, request, findings })
+    }
+
+    pub fn refuse_blocked(&self, plan: &Plan) -> Result<(), Error> {
+        let (reply, source) = (&plan.reply, &self.request.source);
+        plan.refuse_blockers()?;
+        if reply.needs_confirmation && !source.moves_files {
+            return Err(Error::refused(format!(
+                "storage {} has no reflinks, so the source would lose its disks; confirm that with `moves_files`, or \
+                 import it without `adopt`",
+                reply.storage
+            )));
+        }
+        if self.call.upload.is_some() {
+            if !source.directories.is_empty()
+                || plan.disk_bytes.len() != self.findings.vm.disks.len()
+            {
+                return Err(wrong_upload());
+            }
+        } else if reply.method == UPLOAD && reply.why_upload.is_empty() {
+            let text = "the request names no directory; give those that hold the disks";
+            return Err(Error::invalid(text).with_field("directories"));
+        } else if reply.method == UPLOAD {
+            return Err(Error::not_found(reply.why_upload.clone()).with_field("directories"));
+        }
+        if reply.may_run_unnoticed && !source.is_off {
+            let text = "nothing shows whether the source is off; check that in its product, and confirm it with `is_off`";
+            return Err(Error::refused(text).with_field("is_off"));
+        }
+        Ok(())
+    }
+
+    /// Records the source as it is. Fails if an earlier leader has found it otherwise.
+    pub async fn record_files(&self) -> Result<(), Error> {
+        let (task, source) = (self.call.task, &self.findings.vm);
+        let (name, smbios_uuid) = (source.name.clone(), source.smbios_uuid.clone());
+        let mut vm = v1::SourceVm { name, smbios_uuid, ..Default::default() };
+        for (index, disk) in source.disks.iter().enumerate() {
+            let sector_bytes = settings::sector_bytes(&self.request, &self.findings, index);
+            vm.disks.push(v1::SourceDisk {
+                label: disk.label.clone(),
+                sector_bytes,
+                ..<_>::default()
+            });
+        }
+        let mut files = v1::SourceReport { vm: Some(vm), ..Default::default() };
+        for v1::FoundDisk { version, raw_path, .. } in self.findings.disks.clone() {
+            files.disks.push(v1::FoundDisk { version, raw_path, ..Default::default() });
+        }
+        let first = task.once(FILES, files.clone()).await?;
+        let may_have_written = self.request.source.moves_files && task.value(ADOPTED).is_some();
+        if first.disks == files.disks || may_have_written { Ok(()) } else { Err(changed()) }
+    }
+
+    async fn bring_disks(
+        &self,
+        new: &mut NewVolumes,
+        plan: Plan,
+    ) -> Result<v1::WorkProgress, Error> {
+        let task = self.call.task;
+        let (vm, _) = plan.vm.as_ref().ok_or_else(|| Error::internal("the plan has no VM"))?;
+        let targets = self.add_volumes(new, vm, &plan).await?;
+        if plan.reply.method == ADOPT {
             self.adopt(&targets).await?;
         } else {
-            let upload = self.receive_upload(new, &reply.storage).await?;
-            self.task.retry_while_locked(|| self.copy(&targets, upload.clone())).await?;
+            let upload = self.receive_upload(new, &plan.reply.storage).await?;
+            self.copy(&targets, upload).await?;
         }
-        for (index, target) in targets.iter().enumerate() {
-            // The agent measures the file, because the mover is not trusted.
-            if stored_bytes(target).await? != disk_bytes[index] {
-                return Err(changed());
-            }
-            new.finished.insert(target.file.path.clone(), disk_bytes[index]);
-            vm.spec.disks[index].path = target.file.path.clone().into();
+        if self.request.source.warm {
+            check_sizes(&targets, &plan.disk_bytes).await?;
+            task.note(Step::new(warm::COPIED, &())).await?;
+            return Ok(v1::WorkProgress::default());
         }
+        let continues = self.request.options.start || plan.reply.method == ADOPT;
+        self.create_vm(new, plan, &targets, continues).await
+    }
+
+    /// Prepares the guest on the complete disks, and commits the VM. `continues` says whether the task has more to do.
+    pub async fn create_vm(
+        &self,
+        new: &mut NewVolumes,
+        plan: Plan,
+        targets: &[Target],
+        continues: bool,
+    ) -> Result<v1::WorkProgress, Error> {
+        let controller = self.call.controller;
+        let Plan { reply, vm, disk_bytes, .. } = plan;
+        let (mut vm, extras) = vm.ok_or_else(|| Error::internal("the plan has no VM"))?;
+        let guest_notes = guest::prepare(self, new, &vm, targets).await?;
+        // A conversion takes long enough for someone to start the source.
+        if self.request.source.convert && self.call.upload.is_none() {
+            self.examine_again().await?;
+        }
+        attach(new, &mut vm, targets, &disk_bytes).await?;
         write_extras(controller, new, &mut vm, extras).await?;
-        let notes = [reply.warnings, reply.differences].concat();
+        let notes = [reply.warnings, reply.differences, guest_notes].concat();
         let done = v1::WorkProgress { vm_id: vm.id.to_string(), notes, ..Default::default() };
-        let continues = self.request.options.start || reply.method == ADOPT;
         commit_provision(controller, vm, new, None, created(&done, continues)).await?;
         Ok(done)
     }
 
-    async fn add_volumes(
+    pub async fn add_volumes(
         &self,
         new: &mut NewVolumes,
         vm: &Vm,
-        storage: &str,
-        disk_bytes: &[u64],
+        plan: &Plan,
     ) -> Result<Vec<Target>, Error> {
         let source = shorten(&self.request.source.file_name, SOURCE_CHARS_MAX);
         let mut targets = Vec::new();
-        for (index, bytes) in disk_bytes.iter().enumerate() {
-            let name = free_disk_name(&self.task.controller, &vm.spec.name);
-            let volume = new_volumes::volume(VolumeKind::Disk, &name, storage, &source);
+        for (index, bytes) in plan.disk_bytes.iter().enumerate() {
+            let name = free_disk_name(self.call.controller, &vm.spec.name);
+            let volume = new_volumes::volume(VolumeKind::Disk, &name, &plan.reply.storage, &source);
             let volume = new_volumes::for_vm(volume, vm, *bytes);
             // The plan has refused an encrypting storage. This also holds if the storage is changed meanwhile.
             let plain = new_volumes::Keying::Same(None);
@@ -203,14 +237,22 @@ impl Import<'_> {
     }
 
     async fn adopt(&self, targets: &[Target]) -> Result<(), Error> {
-        let controller = &self.task.controller;
-        self.task.progress.step("adopting the disks");
+        let Call { controller, task, .. } = self.call;
+        if task.value(ADOPTED).is_some() {
+            return Ok(());
+        }
+        task.progress.step("adopting the disks");
         let take = || adopt::take(controller, &self.request, &self.findings, targets);
-        self.task.retry_while_locked(take).await?;
+        task.retry_while_locked(take).await?;
         failpoint::hold("import.adopted").await;
-        // The source may have been started since it was examined.
-        let now =
-            examine::examine_on(controller, &self.request, self.findings.node.clone()).await?;
+        self.examine_again().await?;
+        task.note(Step::new(ADOPTED, &())).await
+    }
+
+    /// Fails if the source has been started since it was examined.
+    async fn examine_again(&self) -> Result<(), Error> {
+        let node = self.findings.node.clone();
+        let now = examine::examine_on(self.call.controller, &self.request, node).await?;
         if !now.refusal.is_empty() {
             return Err(Error::refused(now.refusal));
         }
@@ -218,52 +260,74 @@ impl Import<'_> {
     }
 
     /// Stores the upload, if there is one, and returns its file.
-    async fn receive_upload(
+    pub async fn receive_upload(
         &self,
         new: &mut NewVolumes,
         storage: &str,
     ) -> Result<Option<v1::FileRef>, Error> {
-        let Some(header) = self.upload else { return Ok(None) };
-        let staged = new_volumes::volume(VolumeKind::Upload, &self.task.suffix(), storage, "");
-        let file = new.add(SOURCE, staged, None).await?.file;
-        if self.task.recall::<()>(STORED).is_none() {
-            take_attempts(&self.task.controller, self.task, &file.path, header).await?;
-            self.task.note(Step::new(STORED, &())).await?;
-        }
-        note_stored(self.task);
-        Ok(Some(file))
+        let Call { task, upload: Some(header), .. } = self.call else { return Ok(None) };
+        let staged = new_volumes::volume(VolumeKind::Upload, &task.suffix(), storage, "");
+        receive_staged(task, new, staged, header).await.map(Some)
     }
 
     /// Has a mover write the targets that are not complete yet.
     async fn copy(&self, targets: &[Target], upload: Option<v1::FileRef>) -> Result<(), Error> {
-        let controller = &self.task.controller;
-        let mut missing = BTreeMap::new();
-        for (index, target) in (0..).zip(targets) {
-            if stored_bytes(target).await? == 0 {
-                missing.insert(index, target.file.clone());
+        let Call { controller, task, .. } = self.call;
+        let attempt = || async {
+            let mut missing = BTreeMap::new();
+            for (index, target) in (0..).zip(targets) {
+                if stored_bytes(target).await? == 0 {
+                    missing.insert(index, target.file.clone());
+                }
             }
-        }
-        if missing.is_empty() {
-            return Ok(());
-        }
-        let copies = &controller.part::<Copies>().0;
-        if copies.available_permits() == 0 {
-            self.task.progress.step("waiting for other imports");
-        }
-        let _turn = self.task.unless_cancelled(async { Ok(copies.acquire().await) }).await?;
-        let job = v1::SourceVmJob {
-            targets: missing,
-            versions: self.findings.versions(),
-            upload,
-            ..examine::job(controller, &self.request)?
+            if missing.is_empty() {
+                return Ok(());
+            }
+            let copies = &controller.part::<Copies>().0;
+            if copies.available_permits() == 0 {
+                task.progress.step("waiting for other imports");
+            }
+            let _turn = task.unless_cancelled(async { Ok(copies.acquire().await) }).await?;
+            let job =
+                Job::SourceVm(v1::SourceVmJob { upload: upload.clone(), ..self.job(missing)? });
+            task.unless_cancelled(movers::run_on(task, &self.findings.node, job, drop)).await
         };
-        let node = &self.findings.node;
-        self.task.unless_cancelled(movers::run_on(self.task, node, Job::SourceVm(job))).await?;
-        Ok(())
+        task.retry_while_locked(attempt).await
+    }
+
+    /// The job that writes these targets from the source as it was examined.
+    pub fn job(&self, targets: BTreeMap<u32, v1::FileRef>) -> Result<v1::SourceVmJob, Error> {
+        let report_only = examine::job(self.call.controller, &self.request)?;
+        Ok(v1::SourceVmJob { targets, versions: self.findings.versions(), ..report_only })
     }
 }
 
-fn disk_role(index: usize) -> String {
+/// The agent measures the files, because the mover is not trusted.
+async fn check_sizes(targets: &[Target], disk_bytes: &[u64]) -> Result<(), Error> {
+    for (target, bytes) in targets.iter().zip(disk_bytes) {
+        if stored_bytes(target).await? != *bytes {
+            return Err(changed());
+        }
+    }
+    Ok(())
+}
+
+/// Makes the targets the VM's first disks, to be finished by the commit that creates it.
+pub async fn attach(
+    new: &mut NewVolumes,
+    vm: &mut Vm,
+    targets: &[Target],
+    disk_bytes: &[u64],
+) -> Result<(), Error> {
+    check_sizes(targets, disk_bytes).await?;
+    for (index, target) in targets.iter().enumerate() {
+        new.finished.insert(target.file.path.clone(), disk_bytes[index]);
+        vm.spec.disks[index].path = target.file.path.clone().into();
+    }
+    Ok(())
+}
+
+pub fn disk_role(index: usize) -> String {
     format!("disk {index}")
 }
 

@@ -10,6 +10,7 @@ use bellwether_types::vm::settings::table::SMBIOS_UUID;
 use bellwether_types::vm::{DiskBus, Firmware, MachineType, NicModel};
 use uuid::Uuid;
 
+use super::Request;
 use super::examine::Findings;
 use crate::base::error::Error;
 use crate::transfer::appliance::choose;
@@ -21,12 +22,13 @@ const LINE_BYTES_MAX: usize = 1024;
 /// The specification, with disks that have no paths yet.
 pub fn spec(
     state: &State,
-    options: &v1::ApplianceOptions,
+    request: &Request,
     findings: &Findings,
     mut nics: Vec<v1::Nic>,
     reply: &mut v1::VmImportPlan,
 ) -> Result<v1::VmSpec, Error> {
     let source = &findings.vm;
+    let options = &options(request);
     let devices = choose(state, &needed_devices(source)?, options)?;
     let is_plain = options.machine == MachineType::Virt1.as_str();
     let vcpus = options.vcpus.unwrap_or(source.vcpus);
@@ -45,7 +47,8 @@ pub fn spec(
     for (index, disk) in source.disks.iter().enumerate() {
         let is_overridden = is_plain || !options.disk_bus.is_empty();
         let bus = if is_overridden { devices.disk_bus.to_string() } else { disk.bus.clone() };
-        disks.push(self::disk(disk, findings.disks.get(index), bus, reply));
+        let sector_bytes = sector_bytes(request, findings, index);
+        disks.push(v1::Disk { sector_bytes, ..self::disk(disk, bus, reply) });
     }
     if is_plain || !options.nic_model.is_empty() {
         for nic in &mut nics {
@@ -79,6 +82,26 @@ pub fn spec(
         reply.differences.push("Its clock shows UTC, and showed local time".into());
     }
     Ok(spec)
+}
+
+/// A converted guest gets virtio devices, unless the caller has chosen others.
+fn options(request: &Request) -> v1::ApplianceOptions {
+    let mut options = request.options.clone();
+    if request.source.convert && options.disk_bus.is_empty() {
+        options.disk_bus = DiskBus::Virtio.to_string();
+    }
+    if request.source.convert && options.nic_model.is_empty() {
+        options.nic_model = NicModel::Virtio.to_string();
+    }
+    options
+}
+
+/// The sector size of a disk, by its description or by its files; 0 for the default.
+pub fn sector_bytes(request: &Request, findings: &Findings, index: usize) -> u32 {
+    let described = findings.vm.disks.get(index).map(|it| it.sector_bytes);
+    let found = findings.disks.get(index).map(|it| it.sector_bytes);
+    let uploaded = request.source.uploaded_sector_bytes.get(index).copied();
+    described.max(found).max(uploaded).unwrap_or(0)
 }
 
 /// The devices that the guest needs, before the caller's options apply.
@@ -117,12 +140,7 @@ fn hardware(
     v1::Hardware { secure_boot, ..(&devices.hardware).into() }
 }
 
-fn disk(
-    source: &v1::SourceDisk,
-    found: Option<&v1::FoundDisk>,
-    bus: String,
-    reply: &mut v1::VmImportPlan,
-) -> v1::Disk {
+fn disk(source: &v1::SourceDisk, bus: String, reply: &mut v1::VmImportPlan) -> v1::Disk {
     let label = excerpt(&source.label);
     let is_plain = |it: u8| it.is_ascii_graphic() && it != b',';
     let mut serial = source.serial.clone();
@@ -139,7 +157,6 @@ fn disk(
         bus,
         serial,
         read_only: source.read_only,
-        sector_bytes: source.sector_bytes.max(found.map_or(0, |it| it.sector_bytes)),
         mib_s: source.mib_s,
         iops: source.iops,
         ..Default::default()
