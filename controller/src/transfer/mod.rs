@@ -4,7 +4,7 @@
 //!   client --> upload --+--> raw ------------------------------------> disk or image
 //!                       \--> volume `upload` --> ImportJob --+------> disk or image
 //!   server --> FetchJob ---------^                           \------> disks, ISO and VM
-//!   another product's description and disks --> SourceVmJob ---------> disks and VM
+//!   another product's description and disks --> SourceVmJob ---------> disks and VM, or a warm copy
 //!
 //!   stopped VM --> ExportJob --> volume `export` --> download --> client
 //! ```

@@ -58,7 +58,8 @@ const EXPECTED: &[(&str, &str)] = &[
         "operator admin",
         "DrainNode ResumeNode UnquarantineNode ValidateCluster MigrateVm PlanMigration Upload GetUpload SetFirewall SetAddressFilter
         QuarantineVm CreateBackup CancelBackup VerifyBackups RestoreBackup StartRecoveryTest EndRecoveryTest
-        RunRecoveryPlan PlanImport PlanVmImport ImportVm PlanStandby TestRestore ValidateLive",
+        RunRecoveryPlan PlanImport PlanVmImport ImportVm PlanStandby TestRestore ValidateLive
+        ListWarmImports TestWarmImport PlanCutover CutOverVm HashWarmDisk",
     ),
     ("operator admin pool", "Vnc Screenshot SendKeys"),
     ("viewer operator admin", "PlanBalance"),

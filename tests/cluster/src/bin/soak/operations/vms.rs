@@ -293,12 +293,13 @@ async fn clone_detached(soak: &mut Soak) -> Result<()> {
         .await
 }
 
-/// Imports a VM from a Proxmox configuration, by a copy or by an adoption.
+/// Imports a VM from a Proxmox configuration, by a copy, by an adoption, or warm.
 async fn import_source_vm(soak: &mut Soak) -> Result<()> {
     let (name, site, data) = (soak.new_vm_name()?, soak.site(), soak.random_disk());
     let directory = soak.pair.cluster(site).storage().join("staging");
     fs::create_dir_all(&directory)?;
-    fs::write(directory.join("vm-100-disk-0.raw"), &data)?;
+    let disk = directory.join("vm-100-disk-0.raw");
+    fs::write(&disk, &data)?;
     let mut config =
         format!("name: {name}\nmemory: 32\nostype: l26\nvirtio0: local:100/vm-100-disk-0.raw\n");
     let mut vm = Vm::new(site, &name, vec![Disk::new(None, Contents::of(&data))]);
@@ -309,8 +310,15 @@ async fn import_source_vm(soak: &mut Soak) -> Result<()> {
         vm.nics.push(Nic::new(Some(mac)));
     }
     fs::write(directory.join("100.conf"), config)?;
-    let adopt = soak.rng.option("--adopt", 2);
-    let line = format!("vm import {} --yes --machine virt-1 {adopt}", directory.display());
+    let mut line = format!("vm import {} --yes --machine virt-1", directory.display());
+    if soak.rng.one_in(2) {
+        fs::write(&disk, soak.random_disk())?;
+        soak.command(site, &format!("{line} --warm")).await?;
+        fs::write(&disk, &data)?;
+        line = format!("vm cutover {name} --yes");
+    } else {
+        line = format!("{line} {}", soak.rng.option("--adopt", 2));
+    }
     soak.step(site, line).changes(|model| model.add(vm)).await?;
     fs::remove_dir_all(directory)?;
     let boot = format!("vm set {name} {}", soak.kernel(site));
