@@ -84,6 +84,7 @@ mod validate;
 #[allow(dead_code, clippy::unwrap_used)]
 #[path = "../../../crates/guests/screen/tests/rfb/viewer.rs"]
 mod viewer;
+mod warm_imports;
 
 use bellwether_cluster_tests::{Cluster, Options};
 

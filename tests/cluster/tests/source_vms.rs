@@ -19,7 +19,7 @@ const FLAT_DESCRIPTOR: &str = "# Disk DescriptorFile\nversion=1\nCID=0a0b0c0d\np
                                createType=\"vmfs\"\nRW 4096 VMFS \"db-flat.vmdk\"\n";
 
 /// The 2 MiB of a disk. Each seed gives other contents.
-fn contents(seed: usize) -> Vec<u8> {
+pub fn contents(seed: usize) -> Vec<u8> {
     Vec::from_iter((0..2 << 20).map(|at| ((at + seed) % 251 + 1) as u8))
 }
 
@@ -53,7 +53,7 @@ fn vmware_vm(site: &Site) -> Result<PathBuf> {
     Ok(flat)
 }
 
-async fn spec_of(site: &Site, vm: &str) -> Result<v1::VmSpec> {
+pub async fn spec_of(site: &Site, vm: &str) -> Result<v1::VmSpec> {
     site.cluster.admin().vm(vm).await?.spec.context("no spec")
 }
 
@@ -66,7 +66,7 @@ async fn has_disks(site: &Site, vm: &str, seeds: &[usize]) -> Result<()> {
     Ok(())
 }
 
-async fn leaves_only(site: &Site, disks: usize) -> Result<()> {
+pub async fn leaves_only(site: &Site, disks: usize) -> Result<()> {
     let count = |name: &str| files_below(&site.cluster.storage().join(name)).len();
     wait_for("the unfinished files to be gone", SOON, async || {
         Ok((count("uploads") == 0 && count("disks") == disks).then_some(()))

@@ -154,6 +154,10 @@ fn plan(
     if let Some(blocker) = other_source(&copy.source(), &findings.vm, copy.listed.task) {
         reply.blockers.insert(0, blocker);
     }
+    // Hyper-V's files seldom show that it runs, so the proof is a description that is newer than the copy's.
+    let first = copy.request().ok().and_then(|it| it.source_vm).unwrap_or_default().description;
+    reply.may_run_unnoticed |=
+        findings.vm.product == "hyperv" && request.source.description == first;
     reply.changes = match &cutover.uploaded {
         Some(uploaded) => uploaded.changes.clone(),
         None => findings.changes.clone(),
