@@ -263,7 +263,7 @@ pub enum Bench {
         only: Option<String>,
     },
     Ft(bench_ft::Args),
-    /// Measure imports of other products' VMs: adoption, a copy beside `qemu-img convert`, and 100 VMs at once
+    /// Measure imports of other products' VMs: adoption, a copy beside `qemu-img convert`, a cutover, and 100 VMs at once
     Import {
         /// Print the result as one JSON object on standard output
         #[arg(long)]

@@ -9,6 +9,7 @@ use bellwether_cluster_tests::backup::Site;
 use bellwether_cluster_tests::measure::median;
 use bellwether_cluster_tests::process::{processes_of, status_field};
 use bellwether_cluster_tests::report::{Goal, Report};
+use bellwether_test_support::qemu::StorageDaemon;
 use serde_json::json;
 use tokio::process::Command;
 
@@ -25,6 +26,7 @@ pub async fn measure(site: Site, mib: u64) -> Result<(Site, Report, Vec<String>)
     for format in ["qcow2", "vmdk"] {
         copy(&site, &mut report, format, mib).await?;
     }
+    cutover(&site, &mut report, mib).await?;
     many(&site, &mut report).await?;
     let version = Command::new("qemu-img").arg("--version").output().await?.stdout;
     let version = String::from_utf8(version)?.lines().next().unwrap_or_default().to_owned();
@@ -107,6 +109,40 @@ async fn copy(site: &Site, report: &mut Report, format: &str, mib: u64) -> Resul
     let (ours, theirs) = (median(ours), median(theirs));
     let details = json!({ "bellwether_s": ours, "qemu_img_s": theirs });
     report.add(&format!("copy_{format}_ratio"), ours / theirs, Goal::AtMost(1.1), details);
+    Ok(())
+}
+
+/// A QEMU source changes 1 % of its disk, in pieces of 1 MiB. The cold import lets a node read that disk in place.
+async fn cutover(site: &Site, report: &mut Report, mib: u64) -> Result<()> {
+    let (directory, raw) = (staging(site)?, site.cluster.storage().join("peer.raw"));
+    let image = describe(&directory, 100, "qcow2")?;
+    disk::fill(&raw, mib)?;
+    convert(&raw, "qcow2", &image).await?;
+    let qmp = site.cluster.root().join("source.qmp");
+    let (mut cold, mut warm) = (Vec::new(), Vec::new());
+    for turn in 1..=TURNS {
+        let mut source = StorageDaemon::start(&qmp, &[&image]);
+        import(site, &directory, &format!("--warm --qmp {}", qmp.display())).await?;
+        for piece_mib in (0..mib).step_by(100) {
+            source.write(0, piece_mib << 20, &vec![turn as u8; 1 << 20]);
+        }
+        source.quit();
+        disk::evict(&directory)?;
+        let started = Instant::now();
+        site.bell("vm cutover vm-100 --yes").await?;
+        warm.push(started.elapsed().as_secs_f64());
+        fs::remove_file(&raw)?;
+        convert(&image, "raw", &raw).await?;
+        let spec = site.cluster.admin().vm("vm-100").await?.spec.unwrap_or_default();
+        disk::ensure_same(spec.disks[0].path.as_ref(), &raw)?;
+        delete(site, 100).await?;
+        cold.push(import(site, &directory, "").await?);
+        delete(site, 100).await?;
+    }
+    fs::remove_file(raw)?;
+    let (cold, warm) = (median(cold), median(warm));
+    let details = json!({ "cutover_s": warm, "cold_s": cold });
+    report.add("cutover_ratio", warm / cold, Goal::AtMost(0.05), details);
     Ok(())
 }
 
