@@ -3,8 +3,8 @@
 .SYNOPSIS
 Describes the VMs of this Hyper-V host for `bell vm import`.
 .DESCRIPTION
-Writes one JSON file for each VM, and returns the files. It changes no VM and copies no disk. Run it on the VMs' host
-as an administrator, after they have shut down.
+Writes one JSON file for each VM, and returns the files. It copies no disk, and without -Warm it changes no VM. Run it
+on the VMs' host as an administrator.
 .PARAMETER Name
 The VMs, with wildcards. The default is all.
 .PARAMETER Path
@@ -12,6 +12,9 @@ The directory for the files. It is created if it is missing.
 .PARAMETER GuestOS
 What the VMs run: Windows, Linux, or a distribution such as Ubuntu or RHEL. Hyper-V does not record it, and it decides
 the VMs' devices and clock.
+.PARAMETER Warm
+Takes a checkpoint named "Bellwether warm import" of each running VM, for `bell vm import --warm`. Keep it until the
+cutover has finished.
 .EXAMPLE
 .\Export-BellwetherVm.ps1 -Name web-* -Path D:\export -GuestOS Ubuntu
 #>
@@ -19,7 +22,8 @@ the VMs' devices and clock.
 param(
     [string[]] $Name = '*',
     [string] $Path = '.',
-    [string] $GuestOS = ''
+    [string] $GuestOS = '',
+    [switch] $Warm
 )
 $ErrorActionPreference = 'Stop'
 
@@ -59,10 +63,23 @@ function Get-Boot($VM, $Drives) {
     $boot
 }
 
-function ConvertTo-Disk($Drive) {
+# Takes a checkpoint of the VM's own type, and returns whether that worked. One VM's failure must not stop the others.
+function New-WarmCheckpoint($VM) {
+    try {
+        $null = Checkpoint-VM -VM $VM -SnapshotName "Bellwether warm import $(Get-Date -Format s)"
+        $true
+    } catch {
+        Write-Warning "$($VM.Name) has no checkpoint for a warm import; check its CheckpointType, or shut it down: $_"
+        $false
+    }
+}
+
+function ConvertTo-Disk($Drive, [bool] $IsFrozen) {
+    $frozen = if ($IsFrozen -and $Drive.Path -and $null -eq $Drive.DiskNumber) { (Get-VHD -Path $Drive.Path).ParentPath }
     [ordered]@{
         label        = [string](Get-DriveLabel $Drive)
         path         = "$($Drive.Path)"
+        frozen_path  = "$frozen"
         pass_through = $null -ne $Drive.DiskNumber
         shared       = [bool]$Drive.SupportPersistentReservations
         maximum_iops = [long]$Drive.MaximumIOPS
@@ -92,9 +109,17 @@ function Get-OtherSetting($VM, $Drives, $Adapters) {
     if ($processor.ExposeVirtualizationExtensions) { 'nested virtualization' }
     if (Get-VMSnapshot -VM $VM) { 'checkpoints' }
     if (Get-VMComPort -VM $VM | Where-Object { $_.Path }) { 'COM ports' }
+    if ($VM.FloppyDrive.Path) { 'floppy disk' }
+    if ($VM.AutomaticStartDelay -gt 0) { 'start delay' }
     if (Get-IfSupported Get-VMAssignableDevice $VM) { 'assigned PCI devices' }
     if (Get-IfSupported Get-VMGpuPartitionAdapter $VM) { 'GPU partitions' }
     if ($Drives | Where-Object { $_.MinimumIOPS -gt 0 }) { 'minimum IOPS' }
+    if ($Adapters.BandwidthSetting | Where-Object { $_.MinimumBandwidthAbsolute -gt 0 -or $_.MinimumBandwidthWeight -gt 0 }) {
+        'minimum bandwidth'
+    }
+    if ($Adapters | Where-Object { "$($_.IsolationSetting.IsolationMode)" -notin '', 'None' -or $_.VirtualSubnetId -gt 0 }) {
+        'network isolation'
+    }
     if ($Adapters | Where-Object { "$($_.DhcpGuard)" -eq 'On' }) { 'DHCP guard' }
     if ($Adapters | Where-Object { "$($_.RouterGuard)" -eq 'On' }) { 'router guard' }
     if ($Adapters | Where-Object { "$($_.PortMirroringMode)" -in 'Source', 'Destination' }) { 'port mirroring' }
@@ -103,7 +128,7 @@ function Get-OtherSetting($VM, $Drives, $Adapters) {
 }
 
 # Every value is cast, because the two editions of PowerShell write enumerations and missing values differently.
-function ConvertTo-Inventory($VM) {
+function ConvertTo-Inventory($VM, [bool] $IsFrozen) {
     $drives = @(Get-VMHardDiskDrive -VM $VM | Sort-Object ControllerType, ControllerNumber, ControllerLocation)
     $adapters = @(Get-VMNetworkAdapter -VM $VM)
     $boot = Get-Boot $VM $drives
@@ -130,7 +155,7 @@ function ConvertTo-Inventory($VM) {
         fibre_channel_adapters = @($VM.FibreChannelHostBusAdapters | Where-Object { $_ }).Count
         boot_order             = [string[]]$boot.Order
         boot_disk              = "$($boot.Disk)"
-        disks                  = @(foreach ($drive in $drives) { ConvertTo-Disk $drive })
+        disks                  = @(foreach ($drive in $drives) { ConvertTo-Disk $drive $IsFrozen })
         nics                   = @(foreach ($adapter in $adapters) { ConvertTo-Nic $adapter })
         cds                    = @(foreach ($drive in Get-VMDvdDrive -VM $VM) { if ($drive.Path) { "$($drive.Path)" } })
         other_settings         = [string[]]@(Get-OtherSetting $VM $drives $adapters)
@@ -141,11 +166,16 @@ $vms = @(Get-VM -Name $Name)
 if (-not $vms) { throw "no VM matches '$Name'; list the VMs with Get-VM, as an administrator" }
 $directory = [IO.Directory]::CreateDirectory($PSCmdlet.GetUnresolvedProviderPathFromPSPath($Path)).FullName
 foreach ($vm in $vms) {
-    if ("$($vm.State)" -ne 'Off') {
+    $isFrozen = $false
+    if ($Warm -and "$($vm.State)" -eq 'Running') {
+        $isFrozen = New-WarmCheckpoint $vm
+        # The VM now writes to other files.
+        $vm = Get-VM -Id $vm.Id
+    } elseif ("$($vm.State)" -ne 'Off') {
         Write-Warning "$($vm.Name) is $($vm.State); to import it, shut it down and run this script again"
     }
     # Several VMs can have the same name.
     $file = Join-Path $directory ('{0}-{1}.json' -f ($vm.Name -replace '[^\w.-]+', '_'), "$($vm.Id)".Substring(0, 8))
-    [IO.File]::WriteAllText($file, (ConvertTo-Json (ConvertTo-Inventory $vm) -Depth 4) + "`n")
+    [IO.File]::WriteAllText($file, (ConvertTo-Json (ConvertTo-Inventory $vm $isFrozen) -Depth 4) + "`n")
     Get-Item -LiteralPath $file
 }

@@ -32,9 +32,21 @@ $mocks = @{
     Id = [guid]'22222222-0000-0000-0000-000000000000'; Name = 'old'; State = [VMState]::Running; Generation = 1
     Drives = @([pscustomobject]@{ ControllerType = 'IDE'; ControllerNumber = 0; ControllerLocation = 0; DiskNumber = 0 })
     Adapters = @(); Dvds = @()
+}, @{
+    Id = [guid]'33333333-0000-0000-0000-000000000000'; Name = 'web'; State = [VMState]::Running; Generation = 1
+    Drives = @([pscustomobject]@{ ControllerType = 'IDE'; ControllerNumber = 0; ControllerLocation = 0; Path = 'C:\web.vhdx' })
+    Adapters = @(@{ BandwidthSetting = @{ MinimumBandwidthWeight = 10 }; IsolationSetting = @{ IsolationMode = 'Vlan' } })
+    Dvds = @(); FloppyDrive = @{ Path = 'C:\a.vfd' }; AutomaticStartDelay = 30
 }
+$checkpoints = [Collections.Generic.List[string]]::new()
 
-function Get-VM($Name) { $mocks | Where-Object { $_.Name -like $Name[0] } }
+function Get-VM($Name, $Id) { $mocks | Where-Object { if ($Id) { $_.Id -eq $Id } else { $_.Name -like $Name[0] } } }
+function Checkpoint-VM($VM, $SnapshotName) {
+    if ($VM.Name -eq 'old') { throw 'a physical disk has no checkpoints' }
+    $checkpoints.Add("$($VM.Name): $SnapshotName")
+    $VM.Drives[0].Path = 'C:\web_1.avhdx'
+}
+function Get-VHD($Path) { @{ ParentPath = $Path -replace '_1.avhdx', '.vhdx' } }
 function Get-VMHardDiskDrive($VM) { $VM.Drives }
 function Get-VMDvdDrive($VM) { $VM.Dvds }
 function Get-VMNetworkAdapter($VM) { $VM.Adapters }
@@ -65,8 +77,24 @@ Test-Case 'lists of one item or none stay lists, and a running VM gives a warnin
     $json = Get-CompactJson $file.FullName
     Assert-Match $json '"state":"Running","generation":1,"guest_os":"Debian"'
     Assert-Match $json '"boot_order":\["cdrom","disk","network"\]'
-    Assert-Match $json '"disks":\[\{"label":"IDE0:0","path":"","pass_through":true'
+    Assert-Match $json '"disks":\[\{"label":"IDE0:0","path":"","frozen_path":"","pass_through":true'
     Assert-Match $json '"nics":\[\],"cds":\[\],"other_settings":\[\]'
+}
+
+Test-Case 'settings that are not kept are named, and nothing is changed without -Warm' {
+    $json = Get-CompactJson (& $export -Name web -Path $scratch -WarningAction SilentlyContinue).FullName
+    Assert-Match $json '"other_settings":\["floppy disk","start delay","minimum bandwidth","network isolation"\]'
+    Assert-Match $json '"frozen_path":""'
+    Assert-Equal $checkpoints.Count 0
+}
+
+Test-Case '-Warm takes a checkpoint of each running VM that allows one' {
+    $files = & $export -Path $scratch -Warm -WarningVariable warning -WarningAction SilentlyContinue
+    Assert-Match ($checkpoints -join ';') '^web: Bellwether warm import [^;]+$'
+    Assert-Match $warning '^old has no checkpoint.*physical disk has no checkpoints$'
+    Assert-Equal (Get-CompactJson $files[0].FullName) (Get-CompactJson "$PSScriptRoot/hyperv.json")
+    $disk = (Get-Content -LiteralPath $files[2].FullName -Raw | ConvertFrom-Json).disks[0]
+    Assert-Equal "$($disk.path) $($disk.frozen_path)" 'C:\web_1.avhdx C:\web.vhdx'
 }
 
 Test-Case 'a pattern that matches nothing is an error' {
