@@ -6,6 +6,7 @@
 mod ahci;
 mod backup;
 mod batches;
+mod change_set;
 mod chipset;
 mod device_state;
 mod driver;
@@ -26,6 +27,7 @@ mod thin_map;
 mod tpm;
 mod vga;
 mod vhdx;
+mod vmdk;
 
 // Modules that are shared with other crates' tests.
 #[allow(dead_code)]
@@ -43,9 +45,6 @@ mod scripted;
 #[allow(dead_code)]
 #[path = "../../../crates/guests/screen/tests/rfb/session.rs"]
 mod session;
-#[allow(dead_code)]
-#[path = "../../../crates/disks/import/tests/import/source_disks/vhdx_file.rs"]
-mod vhdx_file;
 #[allow(dead_code)]
 #[path = "../../../crates/guests/screen/tests/rfb/viewer.rs"]
 mod viewer;
@@ -73,6 +72,7 @@ pub fn target(name: &str) -> Box<dyn Target> {
         "balloon" => Box::new(Queues::new(simple::Balloons::new)),
         "batches" => Box::new(batches::Batches),
         "block" => Box::new(Queues::new(block::Disks::new)),
+        "change-set" => Box::new(change_set::ChangeSets::new()),
         "chipset" => Box::new(chipset::Chipset),
         "device-state" => Box::new(device_state::DeviceState::new()),
         "e1000" => Box::new(legacy::e1000::Rings::new()),
@@ -91,6 +91,7 @@ pub fn target(name: &str) -> Box<dyn Target> {
         "state-file" => Box::new(state_file::StateFiles::new()),
         "vga" => Box::new(vga::Adapter::new()),
         "vhdx" => Box::new(vhdx::Images::new()),
+        "vmdk" => Box::new(vmdk::Images::new()),
         "thin-map" => Box::new(thin_map::Maps),
         "tpm" => Box::new(tpm::Tpm),
         "uhci" => Box::new(legacy::uhci::Schedules::new()),

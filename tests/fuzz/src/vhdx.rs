@@ -5,12 +5,12 @@ use std::path::Path;
 
 use bellwether_image::Source;
 use bellwether_image::vhdx::Vhdx;
+use bellwether_test_support::vhdx::{MIB, VhdxFile, ZERO, seal};
 use tempfile::TempDir;
 
 use crate::Target;
 use crate::input::{Input, Seed};
 use crate::qcow2::check_stretches;
-use crate::vhdx_file::{MIB, VhdxFile, ZERO, seal};
 
 const FILE_BYTES_MAX: usize = 6 * MIB;
 

@@ -54,6 +54,7 @@ mod files_and_answers {
         ahci,
         backup,
         batches,
+        change_set,
         chipset,
         fw_cfg,
         guest_agent,
@@ -65,7 +66,8 @@ mod files_and_answers {
         thin_map,
         tpm,
         vga,
-        vhdx
+        vhdx,
+        vmdk
     );
 }
 

@@ -7,4 +7,5 @@ pub mod minio;
 pub mod own_network;
 pub mod port;
 pub mod qemu;
+pub mod vhdx;
 pub mod wait;

@@ -20,7 +20,7 @@ use rustix::io::Errno;
 
 use crate::header::{ImageError, SECTOR_BYTES};
 use crate::vhdx::Vhdx;
-use crate::{Foreign, Joined, LAYOUT_BYTES, Qcow2, Stretch, described_bytes};
+use crate::{Foreign, Joined, LAYOUT_BYTES, Qcow2, Stretch, Vmdk, described_bytes};
 
 /// The size of one read.
 const PIECE_BYTES: u64 = 1 << 20;
@@ -71,6 +71,7 @@ pub enum Source {
     Raw { file: File, bytes: u64 },
     Qcow2(Qcow2),
     Vhdx(Vhdx),
+    Vmdk(Vmdk),
     Joined(Joined),
 }
 
@@ -115,6 +116,7 @@ impl Source {
             Self::Raw { bytes, .. } => *bytes,
             Self::Qcow2(image) => image.bytes(),
             Self::Vhdx(image) => image.bytes(),
+            Self::Vmdk(image) => image.bytes(),
             Self::Joined(parts) => parts.bytes(),
         }
     }
@@ -125,6 +127,7 @@ impl Source {
             Self::Raw { file, bytes } => raw_stretch(file, from, *bytes),
             Self::Qcow2(image) => Ok(image.stretch(from)?),
             Self::Vhdx(image) => image.stretch(from),
+            Self::Vmdk(image) => image.stretch(from),
             Self::Joined(parts) => parts.stretch(from),
         }
     }
@@ -135,6 +138,7 @@ impl Source {
             Self::Raw { file, .. } => file.read_exact_at(into, offset),
             Self::Qcow2(image) => image.read_exact_at(into, offset),
             Self::Vhdx(image) => image.read_exact_at(into, offset),
+            Self::Vmdk(image) => image.read_exact_at(into, offset),
             Self::Joined(parts) => parts.read_exact_at(into, offset),
         }
     }

@@ -11,6 +11,7 @@
 //! qcow2    maps disk offsets to the file, and reads them
 //! packed   compressed clusters
 //! vhdx     reads the disks of Hyper-V, for the import of its VMs
+//! vmdk     reads the sparse disks of VMware Workstation, likewise
 //! parent   the disk below an image that holds only changes
 //! joined   a disk that consists of ranges of raw files
 //! import   converts an image to a raw disk
@@ -29,6 +30,7 @@ mod packed;
 mod parent;
 mod qcow2;
 pub mod vhdx;
+mod vmdk;
 
 pub use foreign::{Foreign, other_format};
 pub use header::{ImageError, Packing};
@@ -37,6 +39,7 @@ pub use joined::Joined;
 pub use layout::{LAYOUT_BYTES, described_bytes, is_cd};
 pub use packed::unpack as unpack_cluster;
 pub use qcow2::Qcow2;
+pub use vmdk::Vmdk;
 
 /// An extent of a disk that ends at `end`. It holds data, or zeroes that need not be read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -18,7 +18,7 @@ use std::os::unix::fs::FileExt;
 
 use self::layout::Layout;
 pub use self::layout::{
-    FILE_PARAMETERS, Guid, HAS_PARENT, METADATA_REGION, REGION_TABLES, TABLE_BYTES, checksum,
+    FILE_PARAMETERS, Guid, HAS_PARENT, METADATA_REGION, REGION_TABLES, TABLE_BYTES,
 };
 pub use self::locator::Locator;
 use crate::parent::Parent;
@@ -230,7 +230,12 @@ impl Vhdx {
         self.file.read_exact_at(bits, bitmap + first_byte)?;
         let is_set = |bit: usize| bits[bit / 8] & (1 << (bit % 8)) != 0;
         let is_data = is_set(first_bit);
-        let count = (first_bit..bits.len() * 8).take_while(|bit| is_set(*bit) == is_data).count();
+        let same_byte = if is_data { u8::MAX } else { 0 };
+        let mut end_bit = first_bit;
+        while end_bit < bits.len() * 8 && is_set(end_bit) == is_data {
+            end_bit += if bits[end_bit / 8] == same_byte { 8 - end_bit % 8 } else { 1 };
+        }
+        let count = end_bit - first_bit;
         Ok(Stretch { end: (sector + count as u64) * self.layout.sector_bytes, is_data })
     }
 
@@ -254,6 +259,6 @@ impl Vhdx {
 }
 
 /// The little-endian number of `width` bytes at `at`, which the caller knows to be within `bytes`.
-fn number(bytes: &[u8], at: usize, width: usize) -> u64 {
+pub(crate) fn number(bytes: &[u8], at: usize, width: usize) -> u64 {
     bytes[at..at + width].iter().rfold(0, |number, byte| number << 8 | u64::from(*byte))
 }

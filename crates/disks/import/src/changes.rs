@@ -1,4 +1,4 @@
-//! What has changed in a disk since a copy was made, and the file that carries such changes to the copy.
+//! The changes of a disk since a copy was made, and the file that carries them to the copy.
 //!
 //! ```text
 //! differencing VHDX, dirty bitmap, qcow2 overlay, or hashes --> Ranges --> ChangeSet --> file --> StoredChanges

@@ -132,6 +132,20 @@ fn a_download_may_record_its_offset() {
 }
 
 #[test]
+fn a_warm_copy_is_writable_only_for_jobs_that_change_it() {
+    let (own, other) = (Some(file("/own")), Some(file("/kernel")));
+    assert_grants(&job(Job::Hash(v1::HashJob { disk: other.clone() })), &[ORIGINAL]);
+    let apply = v1::ApplyJob { changes: other.clone(), disks: vec![file("/own")] };
+    assert_grants(&job(Job::Apply(apply)), &[ORIGINAL, OWN_DISK]);
+    let guest = |file, changes| {
+        let disks = vec![v1::GuestDisk { file, sector_bytes: 0 }];
+        job(Job::Guest(v1::GuestJob { disks, changes, ..<_>::default() }))
+    };
+    assert_grants(&guest(own.clone(), None), &[OWN_DISK]);
+    assert_grants(&guest(other, own), &[ORIGINAL, OWN_DISK]);
+}
+
+#[test]
 fn only_a_job_on_s3_has_a_port() {
     for (url, port) in [
         ("", None),

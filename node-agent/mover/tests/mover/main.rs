@@ -7,6 +7,7 @@ mod copy;
 mod fetch;
 mod grants;
 mod restore;
+mod warm;
 
 use std::fmt::Debug;
 use std::fs::{self, File};

@@ -46,7 +46,7 @@ pub(super) const fn guid(text: u128) -> Guid {
 }
 
 /// The CRC-32C of a header or a region table. Its own field, bytes 4 to 7, counts as zero.
-pub fn checksum(structure: &[u8]) -> u32 {
+fn checksum(structure: &[u8]) -> u32 {
     const POLYNOMIAL: u32 = 0x82f6_3b78;
     let mut crc = u32::MAX;
     for (index, byte) in structure.iter().enumerate() {

@@ -7,7 +7,7 @@ use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
 use bellwether_image::vhdx::{Vhdx, VhdxError};
-use bellwether_image::{ImageError, Joined, Qcow2, Source};
+use bellwether_image::{ImageError, Joined, Qcow2, Source, Vmdk};
 use bellwether_types::size::SECTOR_BYTES;
 use bellwether_types::text::excerpt;
 
@@ -211,9 +211,17 @@ impl<'a> Survey<'a> {
             let role = "parent";
             let file =
                 self.follow(&Reference { from: image, role, names: &[name], is_top: false })?;
-            if self.layer(&file, *format)?.content_id != descriptor.parent_cid.to_le_bytes() {
+            let below = self.layer(&file, *format)?;
+            if below.content_id != descriptor.parent_cid.to_le_bytes() {
                 return Err(wrong_parent(image, &file));
             }
+            layer.source = match (layer.source, below.source) {
+                (Some(Source::Vmdk(own)), Some(below)) => {
+                    Some(Source::Vmdk(own.with_parent(below)))
+                }
+                (Some(Source::Vmdk(_)), None) => None,
+                (other, _) => other,
+            };
             layer.raw_file = Err(HAS_DELTAS.into());
         } else if descriptor.has_parent_cid() {
             return Err(image.invalid(
@@ -225,27 +233,29 @@ impl<'a> Survey<'a> {
 
     fn vmdk_extents(&mut self, image: &Image, descriptor: &Descriptor) -> Result<Layer, Error> {
         let mut layer = Layer::new(Format::Vmdk, descriptor.bytes());
-        layer.raw_file = Err("is a sparse VMDK".into());
-        let is_flat = descriptor.is_flat();
-        let mut joined = Joined::default();
+        let mut files = Vec::new();
         for extent in &descriptor.extents {
             let file = self.part(image, EXTENT, &extent.name)?;
             extent.check(self.job, &file)?;
-            if !is_flat {
-                continue;
-            }
-            joined.push(duplicate(&file)?, extent.offset(), extent.bytes());
-            layer.raw_file = if descriptor.extents.len() > 1 {
+            files.push(file);
+        }
+        if !descriptor.is_flat() {
+            layer.raw_file = Err("is a sparse VMDK".into());
+            layer.source = sparse_vmdk(image, descriptor, &files)?;
+            return Ok(layer);
+        }
+        let mut joined = Joined::default();
+        for (extent, file) in descriptor.extents.iter().zip(&files) {
+            joined.push(duplicate(file)?, extent.offset(), extent.bytes());
+            layer.raw_file = if files.len() > 1 {
                 Err("is split into several extents".into())
-            } else if extent.bytes() == file_bytes(&file)? {
-                regular_file(&file)
+            } else if extent.bytes() == file_bytes(file)? {
+                regular_file(file)
             } else {
                 Err("is only a part of its extent's file".into())
             };
         }
-        if is_flat {
-            layer.source = Some(Source::Joined(joined));
-        }
+        layer.source = Some(Source::Joined(joined));
         Ok(layer)
     }
 
@@ -294,6 +304,27 @@ impl<'a> Survey<'a> {
         let source = Some(Source::Raw { file: duplicate(image)?, bytes });
         Ok(Layer { source, ..Layer::new(format, bytes) })
     }
+}
+
+/// A VMDK whose extents are in `files`, or in `image` itself. `None` if only `qemu-img` can read one of them.
+fn sparse_vmdk(
+    image: &Image,
+    descriptor: &Descriptor,
+    files: &[Arc<Image>],
+) -> Result<Option<Source>, Error> {
+    let mut vmdk = Vmdk::default();
+    let mut push = |file: &Image, bytes: u64| {
+        vmdk.push(duplicate(file)?, bytes).map_err(Error::during("reading the image"))
+    };
+    if files.is_empty() && !push(image, descriptor.bytes())? {
+        return Ok(None);
+    }
+    for (extent, file) in descriptor.extents.iter().zip(files) {
+        if !extent.is_hosted_sparse() || !push(file, extent.bytes())? {
+            return Ok(None);
+        }
+    }
+    Ok(Some(Source::Vmdk(vmdk)))
 }
 
 fn format_of(image: &Image, given: Option<Format>) -> Result<Format, Error> {

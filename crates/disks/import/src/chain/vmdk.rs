@@ -165,6 +165,10 @@ impl Extent {
         self.sectors.saturating_mul(SECTOR_BYTES)
     }
 
+    pub fn is_hosted_sparse(&self) -> bool {
+        self.kind == "SPARSE"
+    }
+
     /// Where a flat extent begins in its file.
     pub fn offset(&self) -> u64 {
         self.offset_sectors.saturating_mul(SECTOR_BYTES)

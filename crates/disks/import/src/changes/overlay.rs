@@ -29,7 +29,7 @@ impl Overlay {
         Ok(Self { image, ranges })
     }
 
-    /// What was written to the overlay, with data or with zeros.
+    /// The ranges that were written to the overlay, with data or with zeros.
     pub const fn ranges(&self) -> &Ranges {
         &self.ranges
     }

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used)] // A helper that fails fails its test.
 
+mod changes;
 mod fetch;
 mod formats;
 mod incomplete;

@@ -4,7 +4,7 @@ mod chains;
 mod lookup;
 mod running;
 mod vhdx;
-mod vhdx_file;
+mod warm;
 
 use std::ops::ControlFlow;
 use std::path::Path;

@@ -42,7 +42,7 @@ impl Purpose {
     }
 }
 
-/// What a disk's files show of its changes since a warm copy.
+/// The changes of a disk since a warm copy, as far as its files show them.
 #[derive(Debug)]
 pub struct Changes {
     pub report: v1::DiskChanges,

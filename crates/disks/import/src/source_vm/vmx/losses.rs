@@ -14,7 +14,7 @@ const DEVICES: [(&str, &str); 10] = [
     ("serial", "serial ports"),
     ("parallel", "parallel ports"),
     ("floppy", "floppy drives"),
-    ("sound", "sound cards"),
+    ("sound", "sound devices"),
     ("sharedfolder", "shared folders"),
     ("pcipassthru", "PCI passthrough, SR-IOV and vGPU devices"),
     ("nvdimm", "persistent memory devices and their contents"),

@@ -1,5 +1,9 @@
 //! Formats and chains.
 
+use std::ops::ControlFlow;
+
+use bellwether_import::Job;
+
 use super::{contents, streamed};
 use crate::{Bench, assert_refused};
 
@@ -18,8 +22,9 @@ fn every_format_reads_as_qemu_reads_it() {
         ("vpc -o subformat=fixed", true, "is in the format vhd"),
         ("vdi", false, "is in the format vdi"),
         ("vmdk -o subformat=monolithicFlat", true, ""),
-        ("vmdk -o subformat=monolithicSparse", false, "is a sparse VMDK"),
-        ("vmdk -o subformat=twoGbMaxExtentSparse", false, "is a sparse VMDK"),
+        ("vmdk -o subformat=monolithicSparse", true, "is a sparse VMDK"),
+        ("vmdk -o subformat=twoGbMaxExtentSparse", true, "is a sparse VMDK"),
+        ("vmdk -o subformat=streamOptimized", false, "is a sparse VMDK"),
     ] {
         bench.sh(&format!("rm -f x*; qemu-img convert -f raw -O {options} disk.raw x"));
         let disks = bench.open("x").unwrap_or_else(|error| panic!("{options}: {error}"));
@@ -95,13 +100,50 @@ fn a_vmdk_snapshot_needs_the_parent_that_it_was_made_from() {
         sed -i 's|\.\./base/web|C:\\VMs\\Old\\WEB|' vm/web.vmdk"#);
     let open = || bench.open_below(&["vm/web.vmdk"], &["vm", "base"]);
     let disks = open().unwrap();
-    assert!(contents(&bench.job, &disks) == [&[7; 512], &bench.disk[512..]].concat());
+    assert!(streamed(&disks) == [&[7; 512], &bench.disk[512..]].concat());
     assert_eq!(disks.found()[0].why_not_raw, "has snapshot deltas");
     assert!(streamed(&bench.open("base/web.vmdk").unwrap()) == bench.disk);
     bench.sh("sed -i 's/^CID=.*/CID=1/' base/web.vmdk");
     assert_refused(open(), "does not belong to the parent");
     bench.sh("sed -i /parentFileNameHint/d vm/web.vmdk");
     assert_refused(open(), "does not name its parent");
+}
+
+#[test]
+fn a_split_sparse_vmdk_is_read_across_its_extents_and_over_its_parent() {
+    let bench = Bench::new();
+    bench.sh("qemu-img create -f vmdk base 2100M
+        qemu-io -c 'write -P 1 2047M 2M' -c 'write -P 2 2099M 1M' base
+        qemu-img create -f vmdk -o subformat=twoGbMaxExtentSparse,zeroed_grain=on -b base -F vmdk top
+        qemu-io -c 'write -P 3 2097151k 2k' -c 'write -z 2099M 64k' -c 'write -P 4 40M 512' top
+        qemu-img convert -O raw top expected");
+    let extents = |name: &str| {
+        let mut blocks = Vec::new();
+        let job = Job::new("/nonexistent".as_ref(), |_, _, _| ControlFlow::Continue(()));
+        let read = bench.open(name).unwrap().read(&job, 0, |offset, data| {
+            let sectors = (offset..).step_by(512).zip(data.chunks(512));
+            blocks.extend(sectors.filter(|it| it.1[0] != 0).map(|it| (it.0, it.1.to_vec())));
+            ControlFlow::Continue(())
+        });
+        assert!(read.unwrap().is_continue());
+        blocks
+    };
+    assert!(extents("top") == extents("expected"));
+}
+
+#[test]
+fn a_backing_file_that_is_found_elsewhere_is_named_in_a_warning() {
+    let bench = Bench::new();
+    bench.sh("mkdir vm; qemu-img create -f qcow2 -b ../disk.raw -F raw vm/beside
+        qemu-img create -u -f qcow2 -b /old/disk.raw -F raw moved 3M
+        qemu-img create -u -f qcow2 -b /old/disk.raw -F raw larger 4M
+        qemu-img create -u -f qcow2 -b /old/moved -F raw wrong 3M");
+    let warnings = |name| bench.open(name).unwrap().warnings().join("\n");
+    assert_eq!(warnings("vm/beside"), "");
+    let used = format!("`{}` is used in its place;", bench.path("disk.raw").display());
+    assert!(warnings("moved").contains(&used), "{}", warnings("moved"));
+    assert!(warnings("larger").contains("has another size"));
+    assert_refused(bench.open("wrong"), "does not belong to the parent");
 }
 
 #[test]

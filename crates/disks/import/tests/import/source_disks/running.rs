@@ -7,8 +7,9 @@ use std::process::{Child, Command, Stdio};
 
 use bellwether_claim::DiskLock;
 use bellwether_import::Error;
+use bellwether_import::source_vm::{RunningDisk, SourceDisks};
 
-use super::streamed;
+use super::{streamed, vm};
 use crate::{Bench, assert_refused};
 
 #[track_caller]
@@ -118,6 +119,31 @@ fn a_read_fails_if_a_file_changes_meanwhile() {
         });
         assert_runs(read, "base` has changed during the import");
     }
+}
+
+#[test]
+fn a_read_fails_if_another_disk_changes_meanwhile() {
+    let bench = Bench::new();
+    bench.sh("cp disk.raw second");
+    let disks = bench.open_below(&["disk.raw", "second"], &[""]).unwrap();
+    bench.sh("touch -d 2020-01-01 disk.raw");
+    let read = disks.read(&bench.job, 1, |_, _| ControlFlow::Continue(()));
+    assert_runs(read, "disk.raw` has changed during the import");
+}
+
+#[test]
+fn a_disk_that_qemu_writes_has_the_same_base_as_afterwards() {
+    let bench = Bench::new();
+    bench.sh("qemu-img create -f qcow2 -o lazy_refcounts=on -b disk.raw -F raw top");
+    let (source, directories) = (vm(&["top"]), [bench.path("")]);
+    let qemu = Holder::new(&bench, &["top"], "write 0 512");
+    assert_runs(SourceDisks::open_warm(&bench.job, &source, &directories), "on the source's host");
+    let running = RunningDisk::find(&bench.job, &source.disks[0], &directories).unwrap();
+    assert_eq!((running.path, running.format.to_string()), (bench.path("top"), "qcow2".into()));
+    drop(qemu);
+    bench.sh("qemu-img check -r all top");
+    assert!(!running.base_version.is_empty());
+    assert_eq!(bench.open("top").unwrap().marks()[0].base_version, running.base_version);
 }
 
 #[test]

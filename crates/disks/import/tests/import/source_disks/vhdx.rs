@@ -1,15 +1,16 @@
 //! Hyper-V's disks and checkpoints.
 
-use super::running::assert_runs;
-use super::streamed;
-use super::vhdx_file::{
+use bellwether_test_support::vhdx::{
     BAT, HEADERS, METADATA, MIB, REGION_TABLES, UNMAPPED, VhdxFile, ZERO, seal,
 };
+
+use super::running::assert_runs;
+use super::streamed;
 use crate::{Bench, assert_refused};
 
 const STALE: u8 = 0xee;
 
-fn save(bench: &Bench, name: &str, file: &VhdxFile) {
+pub fn save(bench: &Bench, name: &str, file: &VhdxFile) {
     std::fs::write(bench.path(name), &file.bytes).unwrap();
 }
 

@@ -1,8 +1,6 @@
-//! Builds VHDX files, because `qemu-img` makes no differencing ones. The fuzz target uses this too.
+//! Builds VHDX files, because `qemu-img` makes no differencing ones.
 //!
 //! A file has 1 MiB each of headers, metadata and BAT. Its blocks have 1 MiB.
-
-use bellwether_image::vhdx::checksum;
 
 pub const MIB: usize = 1 << 20;
 pub const HEADERS: [usize; 2] = [64 << 10, 128 << 10];
@@ -33,12 +31,23 @@ fn guid(text: &str) -> Vec<u8> {
     bytes
 }
 
+fn crc32c(bytes: &[u8]) -> u32 {
+    let shift = |crc: u32, _| if crc & 1 == 0 { crc >> 1 } else { crc >> 1 ^ 0x82f6_3b78 };
+    let table = Vec::from_iter((0..256).map(|byte| (0..8).fold(byte, shift)));
+    let mut crc = u32::MAX;
+    for byte in bytes {
+        crc = crc >> 8 ^ table[usize::from(crc.to_le_bytes()[0] ^ byte)];
+    }
+    !crc
+}
+
 /// Corrects the checksums of the headers and the region tables.
 pub fn seal(file: &mut [u8]) {
     for (offsets, bytes) in [(HEADERS, 4 << 10), (REGION_TABLES, 64 << 10)] {
         for offset in offsets {
             if let Some(structure) = file.get_mut(offset..offset + bytes) {
-                let sum = checksum(structure);
+                structure[4..8].fill(0);
+                let sum = crc32c(structure);
                 structure[4..8].copy_from_slice(&sum.to_le_bytes());
             }
         }
