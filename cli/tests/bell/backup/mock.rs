@@ -1,8 +1,6 @@
 //! A controller that records the requests of `bell backup`, and answers with what a test has prepared.
 
 use std::any::Any;
-use std::convert::Infallible;
-use std::future::ready;
 use std::pin::Pin;
 use std::sync::Arc;
 
@@ -10,15 +8,11 @@ use bellwether_proto::v1::*;
 use parking_lot::Mutex;
 use prost::Message;
 use tokio_stream::{Stream, StreamExt};
-use tonic::body::Body;
-use tonic::codegen::http;
-use tonic::server::Grpc;
-use tonic::{Request, Response, Status, Streaming};
-use tonic_prost::ProstCodec;
-use tower::service_fn;
+use tonic::{Status, Streaming};
 
 use super::{disk, specification};
 use crate::support::Lab;
+use crate::support::routes::{Call, Reply};
 
 #[derive(Default)]
 pub struct State {
@@ -55,37 +49,31 @@ pub type Shared = Arc<Mutex<State>>;
 type Replies<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 pub fn serve() -> (Lab, Shared) {
-    let (lab, state) = (Lab::new(), Shared::default());
-    let shared = Arc::clone(&state);
-    lab.serve_routes(move |request| route(Arc::clone(&shared), request));
+    let lab = Lab::new();
+    let state = lab.serve_calls(route);
     (lab, state)
 }
 
-async fn route(
-    state: Shared,
-    call: http::Request<Body>,
-) -> Result<http::Response<Body>, Infallible> {
+async fn route(call: Call<State>) -> Reply {
     macro_rules! answer {
         ($kind:ident, $request:ty, $reply:expr) => {{
-            let handler = service_fn(move |request: Request<$request>| {
-                let (mut state, request) = (state.lock(), request.into_inner());
+            let record_and_reply = |state: &mut State, request: $request| {
                 state.requests.push(Box::new(request.clone()));
                 let reply: fn(&State, $request) -> _ = $reply;
-                ready(Ok::<_, Status>(Response::new(reply(&state, request))))
-            });
-            Grpc::new(ProstCodec::default()).$kind(handler, call).await
+                Ok(reply(state, request))
+            };
+            call.$kind(record_and_reply).await
         }};
     }
-    let method = call.uri().path().rsplit('/').next().unwrap().to_owned();
     let (has_result, is_committed) = {
-        let state = state.lock();
+        let state = call.state.lock();
         (state.result.is_some(), state.is_committed)
     };
-    Ok(match method.as_str() {
-        "AwaitTask" if has_result => answer!(server_streaming, TaskRequest, |state, _| {
+    match call.method.as_str() {
+        "AwaitTask" if has_result => answer!(stream, TaskRequest, |state, _| {
             tokio_stream::iter(state.result.clone().map(Ok::<_, Status>))
         }),
-        "WatchTask" => answer!(server_streaming, TaskRequest, |state, _| {
+        "WatchTask" => answer!(stream, TaskRequest, |state, _| {
             tokio_stream::once(Ok::<_, Status>(task(state)))
         }),
         "ListTasks" => answer!(unary, ListTasksRequest, |_, _| ListTasksReply::default()),
@@ -121,22 +109,22 @@ async fn route(
         "ListBackupPolicies" => answer!(unary, ListBackupPoliciesRequest, |state, _| {
             ListBackupPoliciesReply { policies: state.policies.clone() }
         }),
-        "ListBackups" => answer!(server_streaming, ListBackupsRequest, list),
-        "CreateBackup" => answer!(server_streaming, CreateBackupRequest, work),
-        "VerifyBackups" => answer!(server_streaming, VerifyBackupsRequest, work),
-        "PruneBackups" => answer!(server_streaming, PruneBackupsRequest, work),
-        "DeleteBackup" => answer!(server_streaming, BackupChoice, work),
-        "RestoreBackup" => answer!(server_streaming, RestoreBackupRequest, work),
-        "ReadBackup" => {
-            let handler = service_fn(move |request: Request<Streaming<BackupRead>>| {
-                let state = Arc::clone(&state);
-                let replies = request.into_inner().map(move |it| read(&mut state.lock(), it?));
-                ready(Ok::<_, Status>(Response::new(replies)))
-            });
-            Grpc::new(ProstCodec::default()).streaming(handler, call).await
-        }
-        _ => Status::unimplemented(method).into_http(),
-    })
+        "ListBackups" => answer!(stream, ListBackupsRequest, list),
+        "CreateBackup" => answer!(stream, CreateBackupRequest, work),
+        "VerifyBackups" => answer!(stream, VerifyBackupsRequest, work),
+        "PruneBackups" => answer!(stream, PruneBackupsRequest, work),
+        "DeleteBackup" => answer!(stream, BackupChoice, work),
+        "RestoreBackup" => answer!(stream, RestoreBackupRequest, work),
+        "ReadBackup" => call.receive(read_all).await,
+        _ => call.unimplemented(),
+    }
+}
+
+async fn read_all(
+    state: Shared,
+    requests: Streaming<BackupRead>,
+) -> Result<Replies<BackupData>, Status> {
+    Ok(Box::pin(requests.map(move |it| read(&mut state.lock(), it?))))
 }
 
 fn task(state: &State) -> Task {

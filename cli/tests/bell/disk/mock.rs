@@ -1,20 +1,14 @@
 //! A controller that keeps its volumes in memory, and serves only the calls of disks and images.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
-use std::future::ready;
 use std::sync::Arc;
 
 use bellwether_proto::v1::*;
 use parking_lot::Mutex;
-use tonic::body::Body;
-use tonic::codegen::http;
-use tonic::server::Grpc;
-use tonic::{Request, Response, Status, Streaming};
-use tonic_prost::ProstCodec;
-use tower::service_fn;
+use tonic::{Status, Streaming};
 
 use crate::support::Lab;
+use crate::support::routes::{Call, Replies, Reply, replies};
 
 #[derive(Default)]
 pub struct State {
@@ -40,47 +34,28 @@ pub type Shared = Arc<Mutex<State>>;
 
 /// Starts a mock controller, and points the current `bell` context of `lab` at it.
 pub fn serve(lab: &Lab) -> Shared {
-    let state = Shared::default();
-    let shared = Arc::clone(&state);
-    lab.serve_routes(move |request| route(Arc::clone(&shared), request));
-    state
+    lab.serve_calls(route)
 }
 
-async fn route(
-    state: Shared,
-    call: http::Request<Body>,
-) -> Result<http::Response<Body>, Infallible> {
-    macro_rules! answer {
-        ($kind:ident, $method:ident) => {{
-            let handler = service_fn(move |request: Request<_>| {
-                ready(state.lock().$method(request.into_inner()).map(Response::new))
-            });
-            Grpc::new(ProstCodec::default()).$kind(handler, call).await
-        }};
+async fn route(call: Call<State>) -> Reply {
+    match call.method.as_str() {
+        "ListStorages" => call.unary(|state, it| state.list_storages(it)).await,
+        "ListVolumes" => call.unary(|state, it| state.list_volumes(it)).await,
+        "DeleteVolume" => call.unary(State::delete_volume).await,
+        "ResizeVolume" => call.unary(State::resize_volume).await,
+        "CreateDisk" => call.stream(State::create_disk).await,
+        "MoveDefaultStorage" => call.stream(|state, it| state.move_storage(it)).await,
+        "GetUpload" => call.unary(|state, it| state.get_upload(it)).await,
+        "DownloadExport" => call.stream(State::download_export).await,
+        "Upload" => call.receive(upload).await,
+        _ => call.unimplemented(),
     }
-    let method = call.uri().path().rsplit('/').next().unwrap().to_owned();
-    Ok(match method.as_str() {
-        "ListStorages" => answer!(unary, list_storages),
-        "ListVolumes" => answer!(unary, list_volumes),
-        "DeleteVolume" => answer!(unary, delete_volume),
-        "ResizeVolume" => answer!(unary, resize_volume),
-        "CreateDisk" => answer!(server_streaming, create_disk),
-        "MoveDefaultStorage" => answer!(server_streaming, move_storage),
-        "GetUpload" => answer!(unary, get_upload),
-        "DownloadExport" => answer!(server_streaming, download_export),
-        "Upload" => {
-            let handler = service_fn(move |request| upload(Arc::clone(&state), request));
-            Grpc::new(ProstCodec::default()).client_streaming(handler, call).await
-        }
-        _ => Status::unimplemented(method).into_http(),
-    })
 }
 
 async fn upload(
     state: Shared,
-    request: Request<Streaming<UploadFrame>>,
-) -> Result<Response<Volume>, Status> {
-    let mut frames = request.into_inner();
+    mut frames: Streaming<UploadFrame>,
+) -> Result<Replies<Volume>, Status> {
     let UploadHeader { kind, name, bytes, source, resume_key, offset, .. } =
         frames.message().await?.unwrap().header.unwrap();
     if name == state.lock().full_at {
@@ -93,9 +68,9 @@ async fn upload(
         let DataFrame { offset, data, last, .. } = frame.data.unwrap();
         let mut state = state.lock();
         if last {
-            return Ok(Response::new(
-                state.add(Volume { kind, name, source, ..Default::default() }, contents),
-            ));
+            return replies([
+                state.add(Volume { kind, name, source, ..Default::default() }, contents)
+            ]);
         }
         assert!(offset as usize >= end && data.len() <= 1 << 20);
         end = offset as usize + data.len();
@@ -110,12 +85,6 @@ async fn upload(
         }
     }
     Err(Status::invalid_argument("the upload is incomplete"))
-}
-
-type Stream<T> = tokio_stream::Iter<std::vec::IntoIter<Result<T, Status>>>;
-
-fn stream<T>(items: impl IntoIterator<Item = T>) -> Result<Stream<T>, Status> {
-    Ok(tokio_stream::iter(items.into_iter().map(Ok).collect::<Vec<_>>()))
 }
 
 impl State {
@@ -144,11 +113,11 @@ impl State {
         Ok(ListStoragesReply { storages: vec![storage] })
     }
 
-    fn move_storage(&self, request: MoveStorageRequest) -> Result<Stream<WorkProgress>, Status> {
+    fn move_storage(&self, request: MoveStorageRequest) -> Result<Replies<WorkProgress>, Status> {
         let half =
             WorkProgress { step: "copying".into(), bytes: 1, total_bytes: 2, ..Default::default() };
         let done = WorkProgress { done: true, ..Default::default() };
-        stream([half].into_iter().chain((request.path != "/broken").then_some(done)))
+        replies([half].into_iter().chain((request.path != "/broken").then_some(done)))
     }
 
     fn get_upload(&self, _: UploadRequest) -> Result<UploadStatus, Status> {
@@ -159,7 +128,7 @@ impl State {
     fn download_export(
         &mut self,
         request: DownloadExportRequest,
-    ) -> Result<Stream<DataFrame>, Status> {
+    ) -> Result<Replies<DataFrame>, Status> {
         let contents = self.volumes[&request.name].1.clone();
         let version = if self.has_older_agent { String::new() } else { format!("{contents:?}") };
         let is_unchanged = !version.is_empty() && version == request.version;
@@ -189,10 +158,10 @@ impl State {
         Ok(ListVolumesReply { volumes: volumes.filter(|it| it.kind == request.kind).collect() })
     }
 
-    fn create_disk(&mut self, request: NewDisk) -> Result<Stream<WorkProgress>, Status> {
+    fn create_disk(&mut self, request: NewDisk) -> Result<Replies<WorkProgress>, Status> {
         let disk = Volume { kind: "disk".into(), name: request.name, ..Default::default() };
         let volume = Some(self.add(disk, vec![0; request.bytes as usize]));
-        stream([WorkProgress { done: true, volume, ..Default::default() }])
+        replies([WorkProgress { done: true, volume, ..Default::default() }])
     }
 
     fn resize_volume(&mut self, request: ResizeVolumeRequest) -> Result<Volume, Status> {

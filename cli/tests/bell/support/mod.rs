@@ -27,6 +27,7 @@ use tonic::transport::Server;
 mod mock_admin;
 mod mock_machines;
 mod mock_vm;
+pub mod routes;
 pub use mock_admin::MockAdmin;
 use mock_machines::MockMachines;
 
