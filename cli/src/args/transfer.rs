@@ -1,4 +1,4 @@
-//! `bell vm import` and `bell vm export`: VMs as OVA files, and the VMs of other products.
+//! `bell vm import`, `bell vm cutover` and `bell vm export`: VMs as OVA files, and the VMs of other products.
 
 use std::path::PathBuf;
 use std::str::FromStr;
@@ -68,6 +68,10 @@ pub struct ExportArgs {
 /// planned first, and nothing is imported if one is blocked. They are then imported one after the other; a failure
 /// does not stop the rest, but Ctrl-C does.
 ///
+/// With --warm, the VMs keep running while their disks are copied. Each copy then waits in the cluster, and `bell vm
+/// cutover` later brings only the changes and creates the VM. For libvirt and Proxmox VE, run the command on the VMs'
+/// host. To resume an interrupted copy, repeat the command within an hour.
+///
 /// With --detach, the command uploads what it must, and prints the tasks without waiting for them.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  bell vm import appliance.ova\n  \
@@ -75,7 +79,8 @@ pub struct ExportArgs {
     bell vm import https://example.org/wiki.ova --name wiki --storage fast --network lan\n  \
     bell vm import /mnt/datastore1 --map-network 'VM Network=lan' --dry-run\n  \
     bell vm import 100.conf 101.conf --disk-dir /mnt/pve/images --map-network vmbr0.20=dmz\n  \
-    bell vm import /srv/bellwether/staging/db/db.vmx --adopt --start")]
+    bell vm import /srv/bellwether/staging/db/db.vmx --adopt --start\n  \
+    bell vm import /etc/libvirt/qemu/web.xml --disk-dir /srv/images --warm --tag wave=1")]
 pub struct VmImportArgs {
     /// One OVA or .ovf file, or its http or https URL; or descriptions, and directories that have some
     #[arg(required = true, value_name = "FILE|URL", value_parser = OsStringValueParser::new().try_map(Location::parse))]
@@ -95,7 +100,7 @@ pub struct VmImportArgs {
     /// The pool to create the VMs in [default: none]
     #[arg(long, value_name = "NAME", value_parser = parse::name)]
     pub pool: Option<String>,
-    /// Start each VM after importing it
+    /// Start each VM after importing it; with --warm, after its cutover
     #[arg(long)]
     pub start: bool,
     /// Show what would be kept, changed and refused, and import nothing
@@ -122,9 +127,111 @@ pub struct DescriptionArgs {
     /// reflinks, the files are moved, and the source VM can no longer start
     #[arg(long)]
     pub adopt: bool,
+    /// Copy the disks while the VMs run, and leave the rest to `bell vm cutover`
+    #[arg(long, conflicts_with = "adopt")]
+    pub warm: bool,
+    /// The QMP socket of the QEMU that runs the VM, if there is only one VM [default: the monitor of libvirt or Proxmox
+    /// VE on this machine]
+    #[arg(long, value_name = "SOCKET", requires = "warm")]
+    pub qmp: Option<PathBuf>,
+    /// Have virt-v2v-in-place install virtio drivers in each guest, which then gets virtio devices; with --warm, at
+    /// the cutover
+    #[arg(long)]
+    pub convert: bool,
+    /// Add a tag to each VM, such as wave=1, by which `bell vm cutover` can select it; can be repeated
+    #[arg(long = "tag", value_name = "KEY[=VALUE]", value_parser = parse::tag)]
+    pub tags: Vec<(String, String)>,
+    /// Do not add a udev rule to Linux guests that keeps the names of their NICs
+    #[arg(long)]
+    pub no_nic_names: bool,
     /// Do not ask whether the sources are off where nothing shows that, or whether --adopt may move files
     #[arg(short, long)]
     pub yes: bool,
+}
+
+/// Finish warm imports: copy the last changes, and create the VMs
+///
+/// `bell vm import --warm` copies a VM's disks while it runs. Then:
+///
+///     bell vm cutover --list          shows the copies
+///     bell vm cutover web --test      boots a clone on an isolated network; the source keeps running
+///     (shut the source down, and turn its autostart and HA off)
+///     bell vm cutover web --start     copies the changes, and creates and starts the VM
+///
+/// All VMs are planned first, and nothing is changed if one is blocked. They are then cut over one
+/// after the other; a failure does not stop the rest, but Ctrl-C does. A cutover that fails keeps
+/// the copy, so you can repeat it. To discard a copy, give its task to `bell task cancel`.
+///
+/// The changes come from QEMU's dirty bitmap or Hyper-V's differencing disk. Without those, every
+/// block is compared, which takes as long as reading the disk. --dry-run shows which applies.
+///
+/// If the disks were uploaded, run this command on the machine that uploaded them. The description
+/// is read again, so the VM gets its latest settings. On Hyper-V, run the export script again after
+/// the shutdown. The source's data stays as it is: to go back, stop the new VM and start the old one.
+#[derive(Args, Debug)]
+#[command(
+    verbatim_doc_comment,
+    after_help = "Examples:\n  bell vm cutover --list\n  \
+    bell vm cutover web --test --keep 15m\n  \
+    bell vm cutover --tag wave=1 --dry-run\n  \
+    bell vm cutover --tag wave=1 --start\n  \
+    bell vm cutover db --description /mnt/export/db.json --disk-dir /mnt/hyperv"
+)]
+pub struct CutoverArgs {
+    /// The names of one or more warm imports
+    #[arg(value_name = "NAME", value_parser = parse::name, required_unless_present_any = ["tags", "all", "list"])]
+    pub names: Vec<String>,
+    /// Select the warm imports that have this tag; if repeated, those that have all of them
+    #[arg(long = "tag", value_name = "KEY[=VALUE]", value_parser = parse::tag_filter, conflicts_with = "names")]
+    pub tags: Vec<String>,
+    /// Select all warm imports
+    #[arg(long, conflicts_with_all = ["names", "tags"])]
+    pub all: bool,
+    /// List the warm imports, or the selected ones
+    #[arg(long, conflicts_with_all = ["test", "convert"], conflicts_with_all = CUTOVER_ONLY)]
+    pub list: bool,
+    /// Show how the changes would be found and what blocks each VM, and change nothing
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Start each VM as soon as it is created, even if its import had no --start
+    #[arg(long)]
+    pub start: bool,
+    /// Install virtio drivers in each guest, even if its import had no --convert
+    #[arg(long)]
+    pub convert: bool,
+    /// Compare every block; needed if the base of a source disk has changed since the copy
+    #[arg(long)]
+    pub compare: bool,
+    /// The source's description, if there is only one VM [default: the one from libvirt, or the file of the import]
+    #[arg(long, value_name = "FILE")]
+    pub description: Option<PathBuf>,
+    /// Look for the disks below this directory, in place of the directories of the import; can be given 15 times
+    #[arg(long, value_name = "DIR")]
+    pub disk_dir: Vec<PathBuf>,
+    /// Do not ask whether the sources are off where nothing shows that
+    #[arg(short, long)]
+    pub yes: bool,
+    #[command(flatten)]
+    pub test: WarmTestArgs,
+}
+
+/// The options that neither `--list` nor `--test` takes.
+const CUTOVER_ONLY: [&str; 5] = ["dry_run", "start", "compare", "description", "disk_dir"];
+
+// A doc comment here would become the help of `bell vm cutover`.
+#[derive(Args, Debug)]
+#[command(next_help_heading = "Test boots")]
+pub struct WarmTestArgs {
+    /// Do not cut over, but boot a clone of each copy on an isolated network, and delete it. The test passes when
+    /// qemu-guest-agent answers in the guest
+    #[arg(long, conflicts_with_all = CUTOVER_ONLY)]
+    pub test: bool,
+    /// How long the guest agent has to answer [default: 10m]
+    #[arg(long, value_name = "TIME", requires = "test", value_parser = parse::whole_seconds)]
+    pub agent_wait: Option<u32>,
+    /// Keep the clone for this long afterwards, to look at its screen; Ctrl-C ends that early
+    #[arg(long, value_name = "TIME", requires = "test", value_parser = parse::whole_seconds)]
+    pub keep: Option<u32>,
 }
 
 // Where an import gets its file. A doc comment here would become the help of the commands that include it.

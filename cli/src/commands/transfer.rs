@@ -1,4 +1,4 @@
-//! `bell vm import` and `bell vm export`, and the code that all imports share.
+//! `bell vm import`, `bell vm cutover` and `bell vm export`, and the code that all imports share.
 
 pub(super) mod appliance;
 mod contents;
@@ -6,6 +6,7 @@ mod export;
 mod retry;
 mod source_vm;
 pub(super) mod upload;
+mod warm_copies;
 
 use bellwether_import::source_vm::is_description;
 use bellwether_import::{Location, fetch};
@@ -13,6 +14,7 @@ use bellwether_proto::v1;
 
 use self::appliance::Plan;
 pub use self::export::{create_partial, download_command, export, publish, unwritable};
+pub use self::source_vm::cutover;
 use self::source_vm::unreadable;
 use super::Session;
 use super::work::{self, Local};
@@ -70,6 +72,14 @@ fn refuse_description_options(source: &Location, args: &DescriptionArgs) -> Resu
         "--disk-dir"
     } else if args.adopt {
         "--adopt"
+    } else if args.warm {
+        "--warm"
+    } else if args.convert {
+        "--convert"
+    } else if !args.tags.is_empty() {
+        "--tag"
+    } else if args.no_nic_names {
+        "--no-nic-names"
     } else if args.yes {
         "--yes"
     } else {

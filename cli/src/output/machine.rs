@@ -45,7 +45,7 @@ pub fn vms(vms: &[v1::Vm]) -> Table {
             row.push(or_dash(&vm.pool));
         }
         if has_tags {
-            row.push(or_dash(&tags(vm).join(",")));
+            row.push(or_dash(&tags(&vm.tags).join(",")));
         }
         row.push(all_notes(vm));
         table.row(row);
@@ -92,11 +92,11 @@ pub fn ip_addresses(vm: &v1::Vm) -> impl Iterator<Item = IpAddr> {
     vm.addresses.iter().filter_map(|text| text.parse().ok())
 }
 
-fn tags(vm: &v1::Vm) -> Vec<String> {
+pub(super) fn tags(tags: &BTreeMap<String, String>) -> Vec<String> {
     let tag = |(key, value): (&String, &String)| {
         if value.is_empty() { key.clone() } else { format!("{key}={value}") }
     };
-    vm.tags.iter().map(tag).collect()
+    tags.iter().map(tag).collect()
 }
 
 /// The most important note about a VM: why it is pending, its running task, or the reason for its state.
@@ -128,7 +128,7 @@ pub fn vm(vm: &v1::Vm, nodes: &[v1::Node], tasks: &[v1::Task]) -> String {
         .add("ID", vm.id.clone())
         .add("Description", vm.description.clone())
         .add("Pool", vm.pool.clone())
-        .add("Tags", tags(vm).join(", "))
+        .add("Tags", tags(&vm.tags).join(", "))
         .add("State", vm.state.clone())
         .add("Reason", vm.reason.clone())
         .add("Desired", vm.desired.clone())

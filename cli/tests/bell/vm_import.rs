@@ -1,22 +1,27 @@
 //! Tests `bell vm import` with the descriptions of other products.
 
+mod cutover;
 mod mock;
+mod warm;
 
 use std::path::Path;
+use std::process::Stdio;
 
 use bellwether_proto::v1::{FoundDisk, VmImportPlan};
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
 use crate::support::{Behaviour, Lab, Ran};
 use crate::terminal::Terminal;
 
-/// Writes the libvirt description of a VM with these raw disks, and returns its path.
+/// Writes the libvirt description of a VM with these raw or qcow2 disks, and returns its path.
 fn describe(lab: &Lab, file: &str, name: &str, disks: &[&str]) -> String {
     std::fs::create_dir_all(lab.base.path().join(file).parent().unwrap()).unwrap();
     let mut devices = String::new();
     for (disk, letter) in disks.iter().zip('a'..) {
+        let (_, format) = disk.split_once('.').unwrap();
         devices.push_str(&format!(
-            "<disk type='file' device='disk'><driver name='qemu' type='raw'/><source file='/old/{disk}'/>\
+            "<disk type='file' device='disk'><driver name='qemu' type='{format}'/><source file='/old/{disk}'/>\
              <target dev='vd{letter}' bus='virtio'/></disk>"
         ));
     }
@@ -165,6 +170,7 @@ fn a_source_whose_files_cannot_show_that_it_is_off_needs_a_confirmation() {
     expect(&lab.bell(&line), 2, "requires confirmation");
     assert!(state.lock().imported.is_empty());
     expect(&lab.bell(&format!("{line} --yes")), 0, "these source VMs are off: web\n");
+    assert!(state.lock().imported[0].source.as_ref().unwrap().is_off);
 }
 
 #[test]
@@ -189,6 +195,33 @@ fn detaching_starts_a_task_for_each_vm() {
 }
 
 #[test]
+fn ctrl_c_between_two_tasks_ends_the_command_with_its_summary() {
+    let (lab, state) = mock::serve();
+    let mut command =
+        lab.command(&format!("vm import {} --detach", describe_all(&lab, &["a", "b"])));
+    let mut locked = state.lock();
+    let bell = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let pid = Pid::from_child(&bell);
+    locked.meanwhile = Some(Box::new(move || kill_process(pid, Signal::INT).unwrap()));
+    drop(locked);
+    let ran = Ran::from(bell.wait_with_output().unwrap());
+    assert!(ran.code > 0 && ran.stdout.ends_with("\nb: not imported\n"), "{ran:?}");
+    assert_eq!(state.lock().imported.len(), 1);
+}
+
+#[test]
+fn an_upload_is_not_completed_if_an_earlier_disk_has_changed() {
+    let (lab, state) = mock::serve();
+    let file = describe(&lab, "vms/web.xml", "web", &["root.raw", "data.raw"]);
+    let root = lab.file("vms/root.raw", [1; 512]);
+    lab.file("vms/data.raw", vec![2; 32 << 20]);
+    state.lock().plans.insert("web".into(), plan("upload"));
+    state.lock().meanwhile = Some(Box::new(move || std::fs::write(root, [3; 1024]).unwrap()));
+    expect(&lab.bell(&format!("vm import {file}")), 1, "root.raw` has changed");
+    assert!(state.lock().disks.is_empty());
+}
+
+#[test]
 fn disks_that_no_node_has_are_uploaded_one_after_the_other() {
     let (lab, state) = mock::serve();
     let file = describe(&lab, "vms/web.xml", "web", &["root.raw", "data.raw"]);
@@ -209,7 +242,7 @@ fn disks_that_no_node_has_are_uploaded_one_after_the_other() {
         assert_eq!([header.kind, header.format, header.name], ["vm", "raw", "web"]);
         let source = header.source_vm.unwrap();
         assert_eq!(source.uploaded_bytes, [3 << 16, 1024]);
-        assert!(source.directories.is_empty());
+        assert!(source.directories.is_empty() && source.uploaded_sector_bytes.len() == 2);
         assert_eq!(state.lock().planned.pop().unwrap().source, Some(source));
         assert!(frames.pop().unwrap().data.unwrap().last);
         let mut contents = vec![0; header.bytes as usize];
@@ -233,6 +266,11 @@ fn options_of_the_other_kind_of_source_and_older_clusters_are_refused() {
     let ova = lab.file("a.ova", "");
     for (words, code, text) in [
         (format!("{ova} --adopt"), 2, "--adopt does not apply to an OVA"),
+        (format!("{ova} --warm"), 2, "--warm does not apply to an OVA"),
+        (format!("{ova} --tag a"), 2, "--tag does not apply to an OVA"),
+        (format!("{directory} --warm --adopt"), 2, "cannot be used with"),
+        (format!("{directory} --qmp socket"), 2, "--warm"),
+        (format!("{directory} --warm --qmp socket"), 2, "--qmp is for one VM"),
         (format!("{ova} {directory}"), 2, "with a command of its own"),
         (format!("{directory} --configuration large"), 2, "applies only to an OVA"),
         (format!("{directory} --name one"), 2, "--name is for one VM"),

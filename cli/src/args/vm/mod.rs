@@ -25,7 +25,7 @@ pub use self::screen::*;
 pub use self::select::*;
 pub use self::settings::*;
 pub use self::standby::*;
-use super::{ExportArgs, QuarantineArgs, SetArgs, VmFirewallArgs, VmImportArgs};
+use super::{CutoverArgs, ExportArgs, QuarantineArgs, SetArgs, VmFirewallArgs, VmImportArgs};
 use crate::parse;
 
 #[derive(Subcommand, Debug)]
@@ -65,6 +65,7 @@ pub enum VmCommand {
     Clone(VmCloneArgs),
     Export(ExportArgs),
     Import(Box<VmImportArgs>),
+    Cutover(Box<CutoverArgs>),
     /// Change the settings of a running or stopped VM
     ///
     /// Settings that you omit are unchanged, and `none` clears a list. Rules apply immediately, but changing one

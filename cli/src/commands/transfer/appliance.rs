@@ -8,7 +8,7 @@ use bellwether_types::text::excerpt;
 
 use super::upload::Destination;
 use crate::client::{Cluster, Transfers};
-use crate::commands::work::{Follower, Local, OnInterrupt, updates};
+use crate::commands::work::{Follower, Local, OnInterrupt, Updates, updates};
 use crate::commands::{Session, vm};
 use crate::exit::{Failure, Subject};
 use crate::output::{ToJson, import_plan};
@@ -99,10 +99,15 @@ pub async fn follow_upload(
     what: &str,
     task: u64,
 ) -> Result<v1::WorkProgress, Failure> {
-    let begun = v1::WorkProgress { task, done: session.global.detach, ..Default::default() };
-    let begun = updates(tokio_stream::once(Ok(begun)));
+    let begun = task_updates(session, task);
     let mut follower = Follower::new(session, Some(cluster), what, &Subject::Cluster, begun);
     follower.result(OnInterrupt::Cancel).await
+}
+
+/// A stream that only names a task, so that a [`Follower`] continues with `AwaitTask`.
+pub fn task_updates(session: &Session<'_>, task: u64) -> Updates {
+    let begun = v1::WorkProgress { task, done: session.global.detach, ..Default::default() };
+    updates(tokio_stream::once(Ok(begun)))
 }
 
 /// Shows the new VM once it has started. Also prints the warnings, except those in `printed`.

@@ -1,12 +1,18 @@
-//! Imports the VMs of other products from their descriptions.
+//! Imports the VMs of other products from their descriptions, and cuts warm imports over.
 //!
 //! ```text
-//! search (files, directories) -> plan each VM -> refuse, or confirm -> execute one after the other
+//! search (files, directories) -> plan each VM -> refuse, or confirm -> import or copy one after the other
 //! ```
 
+mod cutover;
 mod execute;
+mod local_source;
 mod plan;
+mod run;
 mod search;
+mod warm;
+mod warm_disks;
+mod wave;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -14,20 +20,23 @@ use std::path::PathBuf;
 use bellwether_import::Location;
 use bellwether_proto::v1;
 use bellwether_types::text::excerpt;
-use serde_json::{Value, json};
 
-use self::plan::Planned;
+pub use self::cutover::cutover;
+use self::plan::Import;
 pub use self::search::unreadable;
+use self::warm::WARM_IMPORT;
+use self::wave::{Action, Planned};
 use super::appliance::check_name;
-use super::has_descriptions;
+use super::{has_descriptions, warm_copies};
 use crate::args::VmImportArgs;
 use crate::commands::Session;
-use crate::commands::work::Meter;
-use crate::exit::{Exit, Failure};
-use crate::output::{Output, ToJson, escape, import_plan};
+use crate::exit::Failure;
+use crate::output::Output;
 
 /// A request takes one more directory, which is that of the description.
 const DISK_DIRS_MAX: usize = 15;
+const IMPORT: Action =
+    Action { command: "import", noun: "import", doing: "importing", done: "imported" };
 
 pub async fn import(
     session: &Session<'_>,
@@ -38,40 +47,46 @@ pub async fn import(
     refuse_appliance_options(&args, &options)?;
     let common = common_request(&args, options)?;
     let descriptions = search::find(session.output, &paths)?;
-    if args.name.is_some() && descriptions.len() > 1 {
-        return Err(Failure::usage(format!(
-            "--name is for one VM, not for {}",
-            descriptions.len()
-        ))
-        .remedy("omit it, or import that VM by itself"));
-    }
-    let cluster = session.cluster()?;
     let count = descriptions.len();
+    refuse_options_for_one(&args, count)?;
+    let cluster = session.cluster()?;
+    let warm_imports = warm_copies::list(&cluster).await?;
     let mut vms = Vec::new();
     for description in descriptions {
-        let mut meter = Meter::new(session.output);
-        if session.output.stderr_is_terminal() {
-            meter.show(&format!("planning VM {} of {count}", vms.len() + 1), 0, 0);
-        }
-        vms.push(plan::plan(session, &cluster, description, &common).await?);
+        let _meter = wave::show_planning(session.output, vms.len(), count);
+        vms.push(plan::plan(session, &cluster, description, &common, &warm_imports).await?);
     }
-    plan::block_duplicates(&mut vms);
+    wave::block_duplicates(&mut vms);
     warn_of_unused_mappings(session.output, &args.descriptions.map_network, &vms);
     if args.dry_run {
-        return show(session.output, &vms);
+        return wave::show(session.output, IMPORT, &vms);
     }
-    refuse_blocked(&vms)?;
-    for vm in &vms {
-        for difference in &vm.plan.differences {
-            session.output.note(&escape(&format!("{}: {difference}", vm.label())));
-        }
-        for warning in &vm.plan.warnings {
-            session.output.warning(&format!("{}: {warning}", vm.label()));
-        }
+    wave::approve(session, IMPORT, args.descriptions.yes, &mut vms)?;
+    if args.descriptions.warm {
+        let copy = async |vm: &_| warm::copy(session, &cluster, vm).await;
+        return run::each(session, &cluster, WARM_IMPORT, &vms, copy).await;
     }
-    confirm_stopped(session, args.descriptions.yes, &vms)?;
     confirm_moves(session, args.descriptions.yes, &mut vms)?;
-    execute::import_all(session, &cluster, &vms).await
+    let import = async |vm: &_| {
+        let result = execute::import(session, &cluster, vm).await;
+        run::conclude(session, &cluster, IMPORT, vm, result).await
+    };
+    run::each(session, &cluster, IMPORT, &vms, import).await
+}
+
+fn refuse_options_for_one(args: &VmImportArgs, count: usize) -> Result<(), Failure> {
+    if count <= 1 {
+        return Ok(());
+    }
+    let option = if args.name.is_some() {
+        "--name"
+    } else if args.descriptions.qmp.is_some() {
+        "--qmp"
+    } else {
+        return Ok(());
+    };
+    Err(Failure::usage(format!("{option} is for one VM, not for {count}"))
+        .remedy("omit it, or import that VM by itself"))
 }
 
 fn paths(sources: &[Location]) -> Result<Vec<PathBuf>, Failure> {
@@ -119,13 +134,19 @@ fn common_request(
     if let Some(name) = &args.name {
         check_name(name)?;
     }
-    if given.disk_dir.len() > DISK_DIRS_MAX {
-        return Err(Failure::usage(format!("--disk-dir is given more than {DISK_DIRS_MAX} times"))
-            .remedy("give a directory above them, or import fewer VMs at once"));
-    }
-    let mut source = v1::ImportSource { adopt: given.adopt, ..Default::default() };
-    for directory in &given.disk_dir {
-        source.directories.push(search::absolute(directory)?);
+    let mut source = v1::ImportSource {
+        directories: disk_directories(&given.disk_dir)?,
+        adopt: given.adopt,
+        warm: given.warm,
+        convert: given.convert,
+        skips_nic_names: given.no_nic_names,
+        tags: given.tags.iter().cloned().collect(),
+        ..Default::default()
+    };
+    if given.warm {
+        let qmp = given.qmp.as_deref().map(search::absolute).transpose()?.unwrap_or_default();
+        let host = warm_copies::this_host();
+        source.origin = Some(v1::ClientOrigin { host, qmp, ..Default::default() });
     }
     for (from, to) in &given.map_network {
         if source.networks.insert(from.clone(), to.clone()).is_some_and(|other| other != *to) {
@@ -142,7 +163,19 @@ fn common_request(
     })
 }
 
-fn warn_of_unused_mappings(output: &Output, mappings: &[(String, String)], vms: &[Planned]) {
+fn disk_directories(given: &[PathBuf]) -> Result<Vec<String>, Failure> {
+    if given.len() > DISK_DIRS_MAX {
+        return Err(Failure::usage(format!("--disk-dir is given more than {DISK_DIRS_MAX} times"))
+            .remedy("give a directory above them, or take fewer VMs at once"));
+    }
+    given.iter().map(|directory| search::absolute(directory)).collect()
+}
+
+fn warn_of_unused_mappings(
+    output: &Output,
+    mappings: &[(String, String)],
+    vms: &[Planned<Import>],
+) {
     let mut networks = BTreeSet::new();
     for vm in vms.iter().filter_map(|vm| vm.plan.source.as_ref()) {
         for nic in &vm.nics {
@@ -159,62 +192,12 @@ fn warn_of_unused_mappings(output: &Output, mappings: &[(String, String)], vms: 
     }
 }
 
-/// Prints the plans of a dry run, and fails if a VM is blocked.
-fn show(output: &Output, vms: &[Planned]) -> Result<(), Failure> {
-    let mut plans = Vec::new();
-    let mut sheets = Vec::new();
-    for vm in vms {
-        let mut plan = vm.plan.to_json();
-        plan["file"] = json!(vm.file);
-        plans.push(plan);
-        sheets.push(import_plan::source_vm(&vm.file, &vm.plan));
-    }
-    let shown = output.result(&Value::Array(plans), || sheets.join("\n"));
-    refuse_blocked(vms).and(shown)
-}
-
-fn refuse_blocked(vms: &[Planned]) -> Result<(), Failure> {
-    let blocked = Vec::from_iter(vms.iter().filter(|vm| !vm.plan.blockers.is_empty()));
-    if blocked.is_empty() {
-        return Ok(());
-    }
-    let message = match vms.len() {
-        1 => "the import is blocked, and nothing was changed:".to_owned(),
-        all => format!(
-            "the import of {} of {all} VMs is blocked, and nothing was changed:",
-            blocked.len()
-        ),
-    };
-    let mut failure = Failure::new(Exit::Refused, message);
-    for vm in blocked {
-        for blocker in &vm.plan.blockers {
-            failure.details.push(format!("{}: {blocker}", vm.label()));
-        }
-    }
-    Err(failure)
-}
-
-/// Asks once for all VMs whose files cannot show that they run: Proxmox VE takes no locks, and nothing shows another
-/// host's writes to a block device.
-fn confirm_stopped(session: &Session<'_>, yes: bool, vms: &[Planned]) -> Result<(), Failure> {
-    let mut names = Vec::new();
-    for vm in vms {
-        let is_proxmox = vm.plan.source.as_ref().is_some_and(|it| it.product == "proxmox");
-        if is_proxmox || vm.upload.as_ref().is_some_and(|it| it.has_block_device) {
-            names.push(vm.label());
-        }
-    }
-    if names.is_empty() {
-        return Ok(());
-    }
-    session
-        .output
-        .warning(&format!("Nothing shows whether these source VMs are off: {}", names.join(", ")));
-    session.confirm(yes, "vm import …", "Are they all off?", "check each one in its product first")
-}
-
 /// Asks once for all VMs whose adoption takes the files from the source, and then allows it for those.
-fn confirm_moves(session: &Session<'_>, yes: bool, vms: &mut [Planned]) -> Result<(), Failure> {
+fn confirm_moves(
+    session: &Session<'_>,
+    yes: bool,
+    vms: &mut [Planned<Import>],
+) -> Result<(), Failure> {
     let moved = Vec::from_iter(vms.iter_mut().filter(|vm| vm.plan.needs_confirmation));
     if moved.is_empty() {
         return Ok(());
@@ -225,7 +208,7 @@ fn confirm_moves(session: &Session<'_>, yes: bool, vms: &mut [Planned]) -> Resul
     ));
     session.confirm(yes, "vm import …", "Move their files?", "omit --adopt to copy the disks")?;
     for vm in moved {
-        vm.request.source.get_or_insert_default().moves_files = true;
+        vm.work.request.source.get_or_insert_default().moves_files = true;
     }
     Ok(())
 }

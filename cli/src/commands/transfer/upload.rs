@@ -3,7 +3,6 @@
 //! The cluster keeps an interrupted upload for an hour, as a task. A later upload with the same resume key continues
 //! from there. That covers both this command's retries and an operator who runs the command again.
 
-use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ops::ControlFlow;
 use std::os::unix::fs::MetadataExt;
@@ -15,14 +14,16 @@ use std::time::Duration;
 use bellwether_import::{Error, Format, Job, Location};
 use bellwether_input::has_extension;
 use bellwether_proto::v1;
+use prost::Message;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Response, Status};
 
-use super::contents::Contents;
+use super::contents::{Contents, trim};
 use super::retry::{Retries, is_interruption, until_answered};
+use super::warm_copies::{self, COPYING};
 use crate::client::{Cluster, Storages};
 use crate::commands::disk::volume::{self, Kind};
 use crate::commands::storage;
@@ -41,8 +42,6 @@ const REPEAT: &str = "repeat the command within an hour to continue the upload o
 pub struct Destination<'a> {
     cluster: &'a Cluster,
     product: Product,
-    /// The description of the VM whose disks are uploaded.
-    source_vm: Option<v1::ImportSource>,
     storage: Option<String>,
     /// The name of the source, for display.
     source: String,
@@ -52,7 +51,9 @@ pub struct Destination<'a> {
 
 enum Product {
     Volume(Kind),
-    Vm(Box<v1::ApplianceOptions>),
+    /// With the description, unless the upload is an OVA.
+    Vm(Box<v1::ApplianceOptions>, Option<Box<v1::ImportSource>>),
+    Cutover(Box<v1::CutoverRequest>),
 }
 
 /// The answer of `GetUpload`.
@@ -92,7 +93,7 @@ impl<'a> Destination<'a> {
             Location::File(path) => (from.file_name(), identity(path)),
             Location::Url(_) => (from.to_string(), rand::random()),
         };
-        Self { cluster, product: Product::Volume(kind), source_vm: None, storage, source, identity }
+        Self { cluster, product: Product::Volume(kind), storage, source, identity }
     }
 
     pub fn for_vm(
@@ -104,29 +105,48 @@ impl<'a> Destination<'a> {
         let file = Self::new(cluster, Kind::Disk, Some(storage).filter(|it| !it.is_empty()), from);
         // Include the options in the fingerprint, so that an import with other options does not resume this one.
         let identity = hash((file.identity, format!("{options:?}")));
-        Self { product: Product::Vm(Box::new(options)), identity, ..file }
+        Self { product: Product::Vm(Box::new(options), None), identity, ..file }
     }
 
-    /// For the disks of another product's VM, which `request` describes. Nothing shows whether a block device has
-    /// changed, so a later command does not resume its upload.
+    /// For the disks of another product's VM, which `request` describes. Without their `versions`, nothing shows
+    /// whether they have changed, so a later command does not resume the upload.
     pub fn for_source_vm(
         cluster: &'a Cluster,
         request: v1::VmImportRequest,
-        disks: &[v1::FoundDisk],
-        has_block_device: bool,
+        versions: Option<Vec<String>>,
     ) -> Self {
         let options = request.vm.unwrap_or_default();
         let source = request.source.unwrap_or_default();
-        let versions = Vec::from_iter(disks.iter().map(|disk| &disk.version));
-        let networks = BTreeMap::from_iter(&source.networks);
-        let identity = hash((versions, &source.description, networks, format!("{options:?}")));
+        // These depend on the state of the source when the command began.
+        let lasting = v1::ImportSource {
+            stored_bytes: 0,
+            uploaded_sector_bytes: Vec::new(),
+            is_off: false,
+            origin: None,
+            ..source.clone()
+        };
         Self {
             cluster,
-            product: Product::Vm(Box::new(options)),
             storage: Some(request.storage).filter(|it| !it.is_empty()),
             source: source.file_name.clone(),
-            source_vm: Some(source),
-            identity: if has_block_device { rand::random() } else { identity },
+            identity: hash_or_random(versions, [lasting.encode_to_vec(), options.encode_to_vec()]),
+            product: Product::Vm(Box::new(options), Some(Box::new(source))),
+        }
+    }
+
+    /// For the change set of a cutover. Without a `fingerprint` of it, a later command does not resume the upload.
+    pub fn for_cutover(
+        cluster: &'a Cluster,
+        request: v1::CutoverRequest,
+        file_name: &str,
+        fingerprint: Option<impl Hash>,
+    ) -> Self {
+        Self {
+            cluster,
+            storage: None,
+            source: file_name.to_owned(),
+            identity: hash_or_random(fingerprint, request.encode_to_vec()),
+            product: Product::Cutover(Box::new(request)),
         }
     }
 
@@ -141,7 +161,7 @@ impl<'a> Destination<'a> {
     fn kind(&self) -> &'static str {
         match self.product {
             Product::Volume(kind) => kind.word(),
-            Product::Vm(_) => "vm",
+            Product::Vm(..) | Product::Cutover(_) => "vm",
         }
     }
 
@@ -208,15 +228,7 @@ impl<'a> Destination<'a> {
         format!("upload {} {name}", self.kind())
     }
 
-    /// Creates a volume of `bytes` bytes, and uploads the data from `raw` to its beginning. For a VM, the result
-    /// names the task that creates it from the upload.
-    pub async fn upload(
-        &self,
-        local: &mut Local<'_>,
-        name: &str,
-        raw: impl Into<Contents>,
-        bytes: u64,
-    ) -> Result<v1::Volume, Failure> {
+    fn header(&self, name: &str, bytes: u64) -> v1::UploadHeader {
         let mut header = v1::UploadHeader {
             kind: self.kind().into(),
             name: name.to_owned(),
@@ -225,17 +237,32 @@ impl<'a> Destination<'a> {
             source: self.source.clone(),
             format: "raw".into(),
             resume_key: self.resume_key(),
-            vm: if let Product::Vm(options) = &self.product {
-                Some(*options.clone())
-            } else {
-                None
-            },
-            source_vm: self.source_vm.clone(),
             ..Default::default()
         };
+        match &self.product {
+            Product::Volume(_) => {}
+            Product::Vm(options, source) => {
+                header.vm = Some(*options.clone());
+                header.source_vm = source.as_deref().cloned();
+            }
+            Product::Cutover(request) => header.cutover = Some(*request.clone()),
+        }
+        header
+    }
+
+    /// Creates a volume of `bytes` bytes, and uploads the data from `raw` to its beginning. For a VM, the result
+    /// names the task that creates it from the upload.
+    pub async fn upload(
+        &self,
+        local: &mut Local<'_>,
+        name: &str,
+        raw: impl Contents,
+        bytes: u64,
+    ) -> Result<v1::Volume, Failure> {
+        let mut header = self.header(name, bytes);
         let (mut client, found) = local.or_cancelled(self.find(self.cluster, name)).await??;
         let can_resume = !matches!(found, Found::Unsupported);
-        let raw = Arc::new(raw.into());
+        let raw: Arc<dyn Contents> = Arc::new(raw);
         let mut upload = found.own(&header).unwrap_or_default();
         let mut retries = Retries::default();
         loop {
@@ -284,6 +311,9 @@ impl<'a> Destination<'a> {
         if let Some(upload) = found.own(header) {
             return Ok(Next::Resume(Box::new(client), upload));
         }
+        if let Some(task) = self.complete_warm_copy(header).await.map_err(|_| failure.clone())? {
+            return Ok(Next::Done(Box::new(v1::Volume { task, ..Default::default() })));
+        }
         if let Some(task) = task {
             let last = Watcher::new(self.cluster, task, Rpc::AwaitTask)
                 .last()
@@ -299,8 +329,32 @@ impl<'a> Destination<'a> {
         // This client has not learned the upload's task number, so it cannot ask for the outcome. If the volume's name
         // is taken now, the upload may have completed, so report the original failure. If the name is free, nothing is
         // left of the upload, so start it again.
-        self.check(&header.name).await.map_err(|_| failure)?;
+        if self.check(&header.name).await.is_err() || self.may_have_cut_over(header).await {
+            return Err(failure);
+        }
         Ok(Next::Resume(Box::new(client), v1::UploadStatus::default()))
+    }
+
+    /// The task of this upload, if it is a warm import that has all its data. That task does not end, and `GetUpload`
+    /// no longer finds it.
+    async fn complete_warm_copy(&self, header: &v1::UploadHeader) -> Result<Option<u64>, Failure> {
+        let Some(source) = header.source_vm.as_ref().filter(|it| it.warm) else { return Ok(None) };
+        for import in warm_copies::list(self.cluster).await? {
+            let is_own = import.name == header.name
+                && import.marks == source.marks
+                && import.origin == source.origin;
+            if is_own && import.state != COPYING {
+                return Ok(Some(import.task));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Whether this is a cutover whose warm copy may have become the VM.
+    async fn may_have_cut_over(&self, header: &v1::UploadHeader) -> bool {
+        let Some(cutover) = &header.cutover else { return false };
+        let imports = warm_copies::list(self.cluster).await.unwrap_or_default();
+        !imports.iter().any(|import| import.task == cutover.warm_task)
     }
 
     /// Cancels the upload's task, which would otherwise keep its data and its name for an hour.
@@ -332,7 +386,7 @@ async fn attempt(
     what: &str,
     mut client: Storages,
     header: v1::UploadHeader,
-    raw: &Arc<Contents>,
+    raw: &Arc<dyn Contents>,
 ) -> Result<v1::Volume, Stop> {
     let (frames, mut receiver) = mpsc::channel(FRAMES_AHEAD);
     let first = header.clone();
@@ -351,7 +405,7 @@ async fn attempt(
     let open_request = frames.clone();
     let early = tokio::select! {
         biased;
-        sent = local.resume(done_bytes, move |job| send(job, &header, &raw, &frames)) => sent.map(|()| None).map_err(Stop::Local)?,
+        sent = local.resume(done_bytes, move |job| send(job, &header, &*raw, &frames)) => sent.map(|()| None).map_err(Stop::Local)?,
         reply = &mut call => Some(reply),
     };
     drop(open_request);
@@ -368,7 +422,7 @@ async fn attempt(
 fn send(
     job: &Job,
     header: &v1::UploadHeader,
-    raw: &Contents,
+    raw: &dyn Contents,
     frames: &mpsc::Sender<v1::UploadFrame>,
 ) -> Result<(), Error> {
     let step = format!("uploading {}", header.name);
@@ -386,21 +440,14 @@ fn send(
             Err(_) => ControlFlow::Break(()),
         }
     };
-    let put_extent = |at, data: &[u8]| {
+    let mut put_extent = |at, data: &[u8]| {
         trim(at, data, header.offset)
             .map_or(ControlFlow::Continue(()), |(at, data)| put(at, data, false))
     };
-    if raw.read(job, &step, header.offset, put_extent)?.is_continue() {
+    if raw.read(job, &step, header.offset, &mut put_extent)?.is_continue() {
         let _ended = put(total_bytes, &[], true);
     }
     Ok(())
-}
-
-/// Cuts off the part of `data` that lies before `offset`. `at` is the position of `data`. Returns the rest with its
-/// position.
-fn trim(at: u64, data: &[u8], offset: u64) -> Option<(u64, &[u8])> {
-    let rest = data.get(usize::try_from(offset.saturating_sub(at)).ok()?..)?;
-    if rest.is_empty() { None } else { Some((at.max(offset), rest)) }
 }
 
 /// Whether a retry may succeed after a request that began at `offset` has failed with this status.
@@ -424,6 +471,14 @@ fn identity(path: &Path) -> u64 {
     }
 }
 
+/// A fingerprint of some contents and the request that uploads them. It is random if the contents have none.
+fn hash_or_random(contents: Option<impl Hash>, request: impl Hash) -> u64 {
+    match contents {
+        Some(contents) => hash((contents, request)),
+        None => rand::random(),
+    }
+}
+
 /// A hash that is stable across runs of one release.
 fn hash(value: impl Hash) -> u64 {
     let mut hasher = DefaultHasher::new();
@@ -434,14 +489,6 @@ fn hash(value: impl Hash) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn extents_below_the_offset_are_skipped_or_trimmed() {
-        assert_eq!(trim(10, b"abcd", 0), Some((10, &b"abcd"[..])));
-        assert_eq!(trim(10, b"abcd", 13), Some((13, &b"d"[..])));
-        assert_eq!(trim(10, b"abcd", 14), None);
-        assert_eq!(trim(10, b"abcd", u64::MAX), None);
-    }
 
     #[test]
     fn only_an_unchanged_file_keeps_its_identity() {

@@ -1,6 +1,6 @@
 //! `bell vm list`, and finding VMs by tag.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bellwether_proto::v1;
@@ -159,13 +159,17 @@ pub async fn find(cluster: &Cluster, filter: &v1::FindVmsRequest) -> Result<Vec<
 
 /// Filters on the client, for controllers of the first release. Their VMs have no pool, description or address.
 fn matches(filter: &v1::FindVmsRequest, vm: &v1::Vm) -> bool {
-    let has_tag = |tag: &String| match tag.split_once('=') {
-        Some((key, value)) => vm.tags.get(key).is_some_and(|it| it == value),
-        None => vm.tags.contains_key(tag),
-    };
-    filter.tags.iter().all(has_tag)
+    filter.tags.iter().all(|tag| has_tag(&vm.tags, tag))
         && (filter.node.is_empty() || filter.node == vm.node)
         && (filter.state.is_empty() || filter.state == vm.state)
         && filter.pool.is_empty()
         && name_of(vm).to_lowercase().contains(&filter.search.to_lowercase())
+}
+
+/// Whether `tags` has the tag `KEY` with any value, or the tag `KEY=VALUE`.
+pub fn has_tag(tags: &BTreeMap<String, String>, wanted: &str) -> bool {
+    match wanted.split_once('=') {
+        Some((key, value)) => tags.get(key).is_some_and(|it| it == value),
+        None => tags.contains_key(wanted),
+    }
 }

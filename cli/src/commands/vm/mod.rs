@@ -34,6 +34,7 @@ pub async fn run(session: &Session<'_>, command: VmCommand) -> Result<(), Failur
         VmCommand::Clone(args) => create::clone(session, args).await,
         VmCommand::Export(args) => transfer::export(session, args).await,
         VmCommand::Import(args) => transfer::import(session, *args).await,
+        VmCommand::Cutover(args) => transfer::cutover(session, &args).await,
         VmCommand::Set(args) => configure::set(session, &args).await,
         VmCommand::Disk(command) => configure::disk(session, command).await,
         VmCommand::Nic(command) => configure::nic(session, command).await,

@@ -2,7 +2,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker};
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::Instant;
@@ -50,6 +50,7 @@ impl Interrupt {
 pub struct Signals {
     kept: RefCell<Vec<Signal>>,
     was_interrupted: Cell<bool>,
+    is_deferred: Cell<bool>,
 }
 
 impl Signals {
@@ -61,16 +62,33 @@ impl Signals {
         self.was_interrupted.set(true);
     }
 
+    /// From now on, a signal no longer ends the command by itself. It waits for the next [`Interrupt`] or
+    /// [`Self::check`], so that the command can report what it has done.
+    pub fn defer(&self, interrupt: Interrupt) {
+        self.keep(interrupt);
+        self.is_deferred.set(true);
+    }
+
     /// Fails if the user interrupted the command, even if the previous work finished before it could be cancelled. Call
     /// this before beginning more work.
     pub fn check(&self) -> Result<(), Failure> {
+        let mut context = Context::from_waker(Waker::noop());
+        if poll_any(&mut self.kept.borrow_mut(), &mut context).is_ready() {
+            self.note_interrupt();
+        }
         if self.was_interrupted.get() { Err(interrupted()) } else { Ok(()) }
     }
 
     /// Completes when a signal arrives after [`Self::keep`] has stored the signal listeners. Poll the command's future
     /// before this one, because the command may handle the signal itself.
     pub async fn unhandled(&self) -> Failure {
-        poll_fn(|context| poll_any(&mut self.kept.borrow_mut(), context)).await;
+        poll_fn(|context| {
+            if self.is_deferred.get() {
+                return Poll::Pending;
+            }
+            poll_any(&mut self.kept.borrow_mut(), context)
+        })
+        .await;
         interrupted()
     }
 }

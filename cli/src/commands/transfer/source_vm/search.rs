@@ -152,7 +152,7 @@ impl Search<'_> {
     }
 }
 
-fn read(path: &Path) -> Result<Description, Failure> {
+pub fn read(path: &Path) -> Result<Description, Failure> {
     let mut bytes = Vec::new();
     File::open(path)
         .and_then(|file| file.take(DESCRIPTION_BYTES_MAX as u64 + 1).read_to_end(&mut bytes))
