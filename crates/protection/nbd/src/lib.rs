@@ -1,8 +1,8 @@
-//! Serves and reads disks over the NBD protocol: blocking, with the fixed newstyle handshake. The server is read-only and
+//! Serves and reads disks over the NBD protocol: blocking, with the fixed newstyle handshake. The server
 //! sends simple replies. The client also takes structured replies, for the block status of one metadata context. The
 //! specification is `doc/proto.md` of <https://github.com/NetworkBlockDevice/nbd>.
 //!
-//! There is no TLS and no authentication: whoever can connect can read.
+//! There is no TLS and no authentication: whoever can connect can read, and can write to a writable export.
 #![forbid(unsafe_code)]
 
 mod client;

@@ -7,7 +7,8 @@ use crate::wire::*;
 
 /// The most options that are answered, which bounds the handshake of a client that never chooses an export.
 const OPTIONS_MAX: usize = 4096;
-const TRANSMISSION_FLAGS: u16 = FLAG_HAS_FLAGS | FLAG_READ_ONLY;
+const FLAG_SEND_FLUSH: u16 = 4;
+const CMD_FLUSH: u16 = 3;
 const PREFERRED_BLOCK_BYTES: u32 = 4096;
 const REPLY_HEADER_BYTES: usize = 16;
 
@@ -19,6 +20,24 @@ pub trait Exports {
     /// Fills all of `into`. `export` is a name from [`Exports::list`], and the range is within its size and not
     /// empty. An error fails this request alone, and the client learns only that it is an I/O error.
     fn read(&self, export: &str, offset: u64, into: &mut [u8]) -> io::Result<()>;
+
+    /// Whether clients may write and flush. A connection's requests run one at a time, in the order in which they came.
+    fn is_writable(&self) -> bool {
+        false
+    }
+
+    /// Writes all of `data`. The conditions of [`Exports::read`] apply.
+    fn write(&self, _export: &str, _offset: u64, _data: &[u8]) -> io::Result<()> {
+        Err(ErrorKind::ReadOnlyFilesystem.into())
+    }
+
+    /// Makes all earlier writes to the export durable.
+    fn flush(&self, _export: &str) -> io::Result<()> {
+        Err(ErrorKind::ReadOnlyFilesystem.into())
+    }
+
+    /// Called when a client announces the end of its connection, which one that crashes does not.
+    fn disconnect(&self) {}
 }
 
 /// Serves one connection until the client leaves. Fails if the stream does, or the client breaks the protocol.
@@ -65,7 +84,7 @@ fn negotiate(
                 let export = find(exports, &data).ok_or_else(|| violation("no such export"))?;
                 let is_padded = flags & u32::from(FLAG_NO_ZEROES) == 0;
                 let padding: &[u8] = if is_padded { &[0; 124] } else { &[] };
-                send(stream, &[&describe(export.1), padding])?;
+                send(stream, &[&describe(exports, export.1), padding])?;
                 return Ok(Some(export));
             }
             OPT_ABORT => return reply(stream, option, REP_ACK, &[]).map(|()| None),
@@ -101,7 +120,7 @@ fn inform(
     let Some(export) = find(exports, &name) else {
         return reply(stream, option, REP_ERR_UNKNOWN, b"no such export").map(|()| None);
     };
-    let size = [&INFO_EXPORT.to_be_bytes()[..], &describe(export.1)].concat();
+    let size = [&INFO_EXPORT.to_be_bytes()[..], &describe(exports, export.1)].concat();
     reply(stream, option, REP_INFO, &size)?;
     // These block size limits are the protocol's defaults, so they may be sent even to a client that has not asked.
     let limits = [1, PREFERRED_BLOCK_BYTES, REQUEST_BYTES_MAX].map(u32::to_be_bytes).concat();
@@ -120,8 +139,10 @@ fn find(exports: &dyn Exports, name: &[u8]) -> Option<(String, u64)> {
     exports.list().into_iter().find(|(known, _)| name.is_empty() || known.as_bytes() == name)
 }
 
-fn describe(bytes: u64) -> Vec<u8> {
-    [&bytes.to_be_bytes()[..], &TRANSMISSION_FLAGS.to_be_bytes()].concat()
+/// QEMU replaces the commands that are not offered, such as a write with FUA, with writes and flushes.
+fn describe(exports: &dyn Exports, bytes: u64) -> Vec<u8> {
+    let access = if exports.is_writable() { FLAG_SEND_FLUSH } else { FLAG_READ_ONLY };
+    [&bytes.to_be_bytes()[..], &(FLAG_HAS_FLAGS | access).to_be_bytes()].concat()
 }
 
 fn reply(stream: &mut impl Write, option: u32, kind: u32, data: &[u8]) -> io::Result<()> {
@@ -175,21 +196,34 @@ fn transmit(
                 let read = exports.read(name, request.offset, &mut buffer[REPLY_HEADER_BYTES..end]);
                 read.map_or(EIO, |()| 0)
             }
-            CMD_DISC => return Ok(()),
+            CMD_DISC => {
+                exports.disconnect();
+                return Ok(());
+            }
             CMD_WRITE if request.length > REQUEST_BYTES_MAX => {
                 return Err(violation("a write is too long"));
             }
             CMD_WRITE => {
-                io::copy(&mut Read::take(&mut *stream, request.length.into()), &mut io::sink())?;
-                EPERM
+                buffer.resize(end.max(buffer.len()), 0);
+                let data = &mut buffer[REPLY_HEADER_BYTES..end];
+                stream.read_exact(data)?;
+                if !exports.is_writable() {
+                    EPERM
+                } else if request.is_within(bytes) {
+                    exports.write(name, request.offset, data).map_or(EIO, |()| 0)
+                } else {
+                    EINVAL
+                }
             }
-            CMD_TRIM | CMD_WRITE_ZEROES => EPERM,
+            CMD_FLUSH if exports.is_writable() => exports.flush(name).map_or(EIO, |()| 0),
+            CMD_TRIM | CMD_WRITE_ZEROES if !exports.is_writable() => EPERM,
             _ => EINVAL,
         };
         buffer[..4].copy_from_slice(&SIMPLE_REPLY_MAGIC.to_be_bytes());
         buffer[4..8].copy_from_slice(&error.to_be_bytes());
         buffer[8..REPLY_HEADER_BYTES].copy_from_slice(&request.cookie);
-        stream.write_all(&buffer[..if error == 0 { end } else { REPLY_HEADER_BYTES }])?;
+        let has_data = request.command == CMD_READ && error == 0;
+        stream.write_all(&buffer[..if has_data { end } else { REPLY_HEADER_BYTES }])?;
         stream.flush()?;
     }
 }
