@@ -126,18 +126,6 @@ pub(super) fn uuid_in_guest(bytes: [u8; 16], guest: Guest, is_old_table: bool) -
     Uuid::from_bytes_le(bytes).to_string()
 }
 
-/// Warns that a Linux guest names its NICs after their PCI slots, which differ here. `old_names` has the names that are
-/// known, such as `ens192`.
-pub(super) fn warn_of_nic_names(vm: &mut v1::SourceVm, guest: Guest, old_names: &[String]) {
-    if guest.is_linux() && !old_names.is_empty() {
-        vm.warnings.push(format!(
-            "Linux names a NIC after its PCI slot, so network settings for {} may not apply here; before the \
-             shutdown, make them match the NIC by its MAC address",
-            listed(old_names)
-        ));
-    }
-}
-
 /// Notes in one sentence the settings that a reader does not know.
 pub(super) fn note_unknown(vm: &mut v1::SourceVm, keys: &[String]) {
     if !keys.is_empty() {

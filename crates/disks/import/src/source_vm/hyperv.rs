@@ -43,12 +43,9 @@ pub(super) fn read(file_name: &str, text: &str) -> Result<v1::SourceVm, Error> {
     }
     check_source(&mut vm, &source);
     add_disks(&mut vm, &source, guest);
-    let mut linux_names = Vec::new();
     for (index, nic) in source.nics.iter().enumerate() {
         add_nic(&mut vm, format!("NIC {}", index + 1), nic, guest);
-        linux_names.push(format!("eth{index}"));
     }
-    common::warn_of_nic_names(&mut vm, guest, &linux_names);
     let platform = platform(&mut vm, &source);
     common::set_hardware(&mut vm, guest, &platform);
     note_losses(&mut vm, &source);
@@ -155,6 +152,8 @@ fn add_nic(vm: &mut v1::SourceVm, label: String, source: &Nic, guest: Guest) {
         is_down: source.switch.is_empty(),
         may_spoof: source.mac_spoofing,
         mbit_s: mbit_s.try_into().unwrap_or(u32::MAX),
+        // A synthetic NIC has no PCI address, so it keeps the kernel's name.
+        linux_names: vec![format!("eth{}", vm.nics.len())],
         ..Default::default()
     };
     if source.mac != NO_MAC {

@@ -29,6 +29,7 @@ fn what_the_script_writes_is_kept() {
     assert_eq!((boot.file.as_str(), boot.format.as_str()), ("C:/VMs/system.avhdx", "vhdx"));
     assert_eq!((data.label.as_str(), data.bus.as_str(), data.iops), ("SCSI0:0", "sata", 500));
     let [access, trunk] = &vm.nics[..] else { panic!("{:?}", vm.nics) };
+    assert_eq!(trunk.linux_names, ["eth1"]);
     assert_eq!((access.mac.as_str(), access.vlan, access.mbit_s), ("00:15:5d:01:02:03", 20, 100));
     assert_eq!((trunk.mac.as_str(), trunk.vlan, trunk.trunk.as_str()), ("", 5, "10,20-29"));
     assert!(trunk.may_spoof && !access.may_spoof && access.network == "LAN");

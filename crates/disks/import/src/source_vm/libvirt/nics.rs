@@ -1,19 +1,22 @@
 //! The NICs of a libvirt domain.
 
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
 use bellwether_proto::v1;
 use bellwether_types::text::excerpt;
 
+use super::Reader;
 use super::xml::{Element, all, attribute, find};
-use super::{Reader, os_id};
 use crate::Error;
-use crate::guest::Guest;
 use crate::source_vm::kvm::{self, Limit};
 use crate::source_vm::{common, vlans};
 
 /// One Mbit/s in the unit of `bandwidth`, which is kB/s.
 const MBIT: f64 = 125.0;
 /// Children of `interface` that are read, or are bookkeeping.
-const KNOWN: [&str; 11] = [
+const KNOWN: [&str; 12] = [
+    "acpi",
     "address",
     "alias",
     "bandwidth",
@@ -31,24 +34,16 @@ impl Reader<'_> {
     pub(super) fn read_nics(&mut self) -> Result<(), Error> {
         let mut interfaces = all(self.domain, "devices/interface");
         interfaces.sort_by_key(|interface| pci_address(*interface).unwrap_or(PciAddress::LAST));
-        let mut old_names = Vec::new();
         for (index, interface) in interfaces.into_iter().enumerate() {
-            let nic = self.read_nic(interface, format!("net{index}"))?;
-            old_names.push(match pci_address(interface) {
-                Some(PciAddress { bus: 0, slot }) => format!("ens{slot}"),
-                Some(PciAddress { bus, slot }) => format!("enp{bus}s{slot}"),
-                None => nic.label.clone(),
-            });
+            let mut nic = self.read_nic(interface, format!("net{index}"))?;
+            nic.linux_names = linux_names(self.domain, interface);
+            nic.linux_names.push(format!("eth{index}"));
             self.note_children(Some(interface), &nic.label, &KNOWN);
             for direction in ["bandwidth/inbound", "bandwidth/outbound"] {
                 self.note_attributes(find(interface, direction), &nic.label, &["average"]);
             }
             self.vm.nics.push(nic);
         }
-        // Most domains that name no system run Linux.
-        let is_unnamed = self.guest == Guest::Other && os_id(self.domain).is_none();
-        let guest = if is_unnamed { Guest::Linux } else { self.guest };
-        common::warn_of_nic_names(&mut self.vm, guest, &old_names);
         Ok(())
     }
 
@@ -142,12 +137,14 @@ impl Reader<'_> {
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct PciAddress {
+    /// The index of its controller, which is not always the number that the guest sees.
     bus: u8,
     slot: u8,
+    function: u8,
 }
 
 impl PciAddress {
-    const LAST: Self = Self { bus: u8::MAX, slot: u8::MAX };
+    const LAST: Self = Self { bus: u8::MAX, slot: u8::MAX, function: u8::MAX };
 }
 
 fn pci_address(device: Element<'_>) -> Option<PciAddress> {
@@ -158,5 +155,55 @@ fn pci_address(device: Element<'_>) -> Option<PciAddress> {
             None => text.parse().ok(),
         }
     };
-    Some(PciAddress { bus: number("bus")?, slot: number("slot")? })
+    let function = number("function").unwrap_or(0);
+    Some(PciAddress { bus: number("bus")?, slot: number("slot")?, function })
+}
+
+/// The names that systemd derives from the NIC's ACPI index, hotplug slot and PCI path (`systemd.net-naming-scheme(7)`).
+fn linux_names(domain: Element<'_>, interface: Element<'_>) -> Vec<String> {
+    let mut names = Vec::new();
+    if let Some(Ok(index)) = attribute(interface, "acpi", "index").map(str::parse::<u16>) {
+        names.push(format!("eno{index}"));
+    }
+    let Some(PciAddress { bus, slot, function }) = pci_address(interface) else { return names };
+    let is_multifunction =
+        function > 0 || attribute(interface, "address", "multifunction") == Some("on");
+    let place = if is_multifunction { format!("s{slot}f{function}") } else { format!("s{slot}") };
+    let mut by_address = vec![format!("enp{}{place}", bus_number(domain, bus))];
+    // Behind a PCI Express port the slot is 0, which systemd ignores. The root bus of Q35 has no hotplug slots.
+    if slot > 0 {
+        let is_q35 = attribute(domain, "os/type", "machine").is_some_and(|it| it.contains("q35"));
+        by_address.insert(usize::from(is_q35 && bus == 0), format!("en{place}"));
+    }
+    names.extend(by_address);
+    names
+}
+
+/// The number that the firmware gives the bus of this controller. It counts the bridges depth first.
+fn bus_number(domain: Element<'_>, index: u8) -> usize {
+    let mut bridges = BTreeMap::new();
+    for controller in all(domain, "devices/controller") {
+        if controller.attribute("type") == Some("pci")
+            && let Some(Ok(own @ 1..)) = controller.attribute("index").map(str::parse::<u8>)
+            && let Some(address) = pci_address(controller)
+        {
+            bridges.insert(own, address);
+        }
+    }
+    let mut bridges = Vec::from_iter(bridges);
+    bridges.sort_by_key(|(_, address)| Reverse(*address));
+    let mut pending = vec![0];
+    let mut number = 0;
+    while let Some(bus) = pending.pop() {
+        if bus == index {
+            return number;
+        }
+        number += 1;
+        for (own, address) in &bridges {
+            if address.bus == bus {
+                pending.push(*own);
+            }
+        }
+    }
+    index.into()
 }

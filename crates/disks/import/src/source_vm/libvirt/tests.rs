@@ -65,7 +65,7 @@ fn an_ordinary_domain_is_kept_without_differences() {
     assert_eq!(vm.disks[1..], [data]);
     assert_eq!([&vm.nics[0].mac, &vm.nics[0].network], ["52:54:00:00:00:01", "default"]);
     assert!(vm.differences.is_empty() && vm.blockers.is_empty(), "{vm:#?}");
-    assert_says(&vm.warnings, "`enp1s0`");
+    assert_eq!(vm.nics[0].linux_names, ["enp1s0", "eth0"]);
     assert_says(&vm.warnings, "autostart");
     let live = read("shop.xml", &LINUX.replace("type='kvm'", "id='4'")).unwrap();
     assert_eq!(live.warnings.len(), vm.warnings.len() + 1);
@@ -121,6 +121,24 @@ fn devices_have_their_own_boot_order() {
     assert_eq!([&vm.disks[0].label, &vm.disks[1].label], ["vdb", "vda"]);
     assert_says(&vm.differences, "/x.iso");
     assert_eq!(vm.hardware.unwrap().boot_order, ["network", "disk"]);
+}
+
+#[test]
+fn linux_names_follow_the_buses_as_the_guest_numbers_them() {
+    let vm = with(
+        "<os><type machine='pc-q35-7.2'>hvm</type></os><devices>
+           <controller type='pci' index='1'><address bus='0' slot='2' function='0'/></controller>
+           <controller type='pci' index='2'><address bus='0' slot='2' function='1'/></controller>
+           <controller type='pci' index='3'><address bus='1' slot='0'/></controller>
+           <interface><address bus='0' slot='5' function='1'/></interface>
+           <interface><address bus='2' slot='0'/><acpi index='7'/></interface>
+           <interface><address bus='3' slot='1'/></interface>
+         </devices>",
+    );
+    let names = Vec::from_iter(vm.nics.iter().map(|nic| nic.linux_names.join(" ")));
+    assert_eq!(names, ["enp0s5f1 ens5f1 eth0", "eno7 enp3s0 eth1", "ens1 enp2s1 eth2"]);
+    let vm = with_devices("<interface><address bus='0x00' slot='0x03'/></interface>");
+    assert_eq!(vm.nics[0].linux_names, ["ens3", "enp0s3", "eth0"]);
 }
 
 #[test]

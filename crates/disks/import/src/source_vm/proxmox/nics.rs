@@ -27,23 +27,21 @@ const MODELS: [&str; 14] = [
 ];
 /// One Mbit/s in the unit of `rate`, which is MiB/s.
 const MBIT: f64 = 1e6 / 8.0 / 1_048_576.0;
-/// The PCI slot of the first NIC, both here and there. There, the NICs after `net5` are behind a bridge.
-const FIRST_SLOT: usize = 18;
-const LAST_SLOT: usize = 23;
+/// The PCI slot of `net0`.
+const FIRST_SLOT: u8 = 18;
+/// Later NICs are behind a bridge.
+const NICS_ON_FIRST_BUS: u8 = 6;
 
 impl Reader<'_> {
     pub(super) fn read_nics(&mut self) -> Result<(), Error> {
         let is_q35 = self.settings.get("machine").is_some_and(|machine| machine.contains("q35"));
-        let mut old_names = Vec::new();
         let mut untagged = Vec::new();
         let mut filtered = Vec::new();
         for key in self.settings.numbered("net") {
             let Some(options) = self.settings.take_options(&key, "model") else { continue };
-            let nic = self.read_nic(options)?;
-            let old_name = linux_name(&key, is_q35);
-            if old_name != format!("ens{}", FIRST_SLOT + self.vm.nics.len()) {
-                old_names.push(old_name);
-            }
+            let mut nic = self.read_nic(options)?;
+            nic.linux_names = linux_names(&key, is_q35);
+            nic.linux_names.push(format!("eth{}", self.vm.nics.len()));
             if nic.network.is_empty() {
                 self.vm.differences.push(format!("the user-mode NAT of {} is not kept", nic.label));
             } else if nic.vlan == 0 && nic.trunk.is_empty() {
@@ -67,7 +65,6 @@ impl Reader<'_> {
                 listed(&filtered)
             ));
         }
-        common::warn_of_nic_names(&mut self.vm, self.guest, &old_names);
         Ok(())
     }
 
@@ -103,12 +100,17 @@ impl Reader<'_> {
     }
 }
 
-/// The name that Linux gave the NIC, or its key if that is unknown.
-fn linux_name(key: &str, is_q35: bool) -> String {
-    let number = key.trim_start_matches("net").parse::<u8>();
-    match number.map(|number| FIRST_SLOT + usize::from(number)) {
-        Ok(slot @ ..=LAST_SLOT) if is_q35 => format!("enp6s{slot}"),
-        Ok(slot @ ..=LAST_SLOT) => format!("ens{slot}"),
-        _ => key.into(),
+/// The names that systemd derives from the NIC's PCI address. On Q35, its bridge follows four ports and another bridge.
+fn linux_names(key: &str, is_q35: bool) -> Vec<String> {
+    let Ok(number) = key.trim_start_matches("net").parse::<u8>() else { return Vec::new() };
+    let (bus, slot) = match number.checked_sub(NICS_ON_FIRST_BUS) {
+        None => (0, FIRST_SLOT + number),
+        Some(behind_bridge) => (1, behind_bridge + 1),
+    };
+    if is_q35 {
+        // Only systemd 257 and later find the slot there.
+        vec![format!("enp{}s{slot}", bus + 6), format!("ens{slot}")]
+    } else {
+        vec![format!("ens{slot}"), format!("enp{bus}s{slot}")]
     }
 }

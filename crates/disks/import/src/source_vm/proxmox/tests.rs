@@ -135,8 +135,9 @@ fn nics_keep_their_vlans_link_and_rate() {
     assert!(nic.is_down && !nic.may_spoof && vm.nics[0].may_spoof);
     assert_says(&vm.differences, "VLAN-aware bridge passed to `net0`,");
     assert_says(&vm.differences, "firewall rules for `net1`");
-    assert_says(&vm.warnings, "`enp6s18`, `enp6s19`");
-    assert_says(&with("ostype: l26\nnet1: virtio").warnings, "`ens19`");
+    assert_eq!(nic.linux_names, ["enp6s19", "ens19", "eth1"]);
+    assert_eq!(with("net1: virtio").nics[0].linux_names, ["ens19", "enp0s19", "eth0"]);
+    assert_eq!(with("net6: virtio").nics[0].linux_names, ["ens1", "enp1s1", "eth0"]);
 }
 
 #[test]

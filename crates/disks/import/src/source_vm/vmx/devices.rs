@@ -116,7 +116,7 @@ pub(super) fn add_nics(
     settings: &mut Settings<'_>,
     guest: Guest,
 ) -> Result<(), Error> {
-    let mut linux_names = Vec::new();
+    let mut slots = Vec::new();
     for label in settings.devices("ethernet")? {
         let key = |name: &str| format!("{label}.{name}");
         let fixed = settings.take(&key("address"));
@@ -127,25 +127,48 @@ pub(super) fn add_nics(
         let network = networks.iter().find(|name| !name.is_empty());
         settings.discard(&key("dvs."));
         settings.discard(&key("opaquenetwork."));
-        if let Ok(slot) = settings.take(&key("pcislotnumber")).parse() {
-            linux_names.push(linux_name(slot));
-        }
+        let slot = settings.take(&key("pcislotnumber")).parse().ok().map(hotplug_slot);
+        slots.push((slot.unwrap_or(u16::MAX), vm.nics.len()));
         let nic = v1::SourceNic {
             mac: common::mac(vm, &label, &address),
             // Workstation leaves out the default kind of connection.
             network: unescape_name(network.map_or("bridged", String::as_str)),
             model: guest.nic_model(false).to_string(),
             is_down: settings.flag(&key("startconnected"))? == Some(false),
+            linux_names: slot.map(|slot| linux_names(&label, slot)).unwrap_or_default(),
             label,
             ..Default::default()
         };
         vm.nics.push(nic);
     }
-    common::warn_of_nic_names(vm, guest, &linux_names);
+    slots.sort_unstable();
+    for (number, (_, index)) in slots.into_iter().enumerate() {
+        vm.nics[index].linux_names.push(format!("eth{number}"));
+    }
     Ok(())
 }
 
-/// The name that systemd gives a NIC. Above its tenth bit, VMware's slot number has the function of the NIC's bridge.
-fn linux_name(slot: u16) -> String {
-    format!("ens{}", (slot & 0x3ff) + (slot >> 10))
+/// The number of a NIC's hotplug slot. Above its tenth bit, VMware's slot number has the function
+/// of the NIC's bridge.
+fn hotplug_slot(pci_slot_number: u16) -> u16 {
+    (pci_slot_number & 0x3ff) + (pci_slot_number >> 10)
+}
+
+/// The names that systemd derives from a NIC's hotplug slot, PCI path and ACPI index.
+fn linux_names(label: &str, slot: u16) -> Vec<String> {
+    let mut names = vec![format!("ens{slot}")];
+    let (bus, device) = match u32::from(slot) {
+        // Behind the PCI bridge.
+        slot @ 32..64 => (2, slot - 32),
+        // Behind one of four PCI Express ports, each with eight functions.
+        slot @ 160..288 => (3 + (slot - 160) / 32 * 8 + slot % 32, 0),
+        _ => return names,
+    };
+    names.push(format!("enp{bus}s{device}"));
+    // Old versions of systemd took VMware's large ACPI index, as in `eno16777736`.
+    if let Ok(number) = label.trim_start_matches("ethernet").parse::<u8>() {
+        let index = ((u64::from(number) + 1) << 24) + u64::from((bus << 8) + (device << 3));
+        names.push(format!("eno{index}"));
+    }
+    names
 }

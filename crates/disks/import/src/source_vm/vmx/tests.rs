@@ -110,7 +110,10 @@ fn nics_keep_their_addresses_and_networks() {
         ("00:50:56:00:00:02", "dvportgroup-7")
     );
     assert!(!first.is_down && second.is_down);
-    assert_says(&vm.warnings, "`ens192`, `ens161`");
+    assert_eq!(first.linux_names, ["ens192", "enp11s0", "eno16780032", "eth1"]);
+    assert_eq!(second.linux_names, ["ens161", "enp4s0", "eno33555456", "eth0"]);
+    let old = with("ethernet0.present=TRUE;ethernet0.pciSlotNumber=33");
+    assert_eq!(old.nics[0].linux_names, ["ens33", "enp2s1", "eno16777736", "eth0"]);
 }
 
 #[test]
