@@ -11,7 +11,6 @@
 mod disks;
 mod fstab;
 mod guest;
-mod guestfish;
 mod names;
 
 use bellwether_proto::v1;
@@ -21,11 +20,10 @@ use tonic::{Code, Status};
 
 use self::disks::Disks;
 use self::guest::Guest;
-use self::guestfish::Guestfish;
-pub use self::guestfish::start_before_jail;
 use crate::catalog::Catalog;
 use crate::damage;
 use crate::failure::{Failure, Result};
+use crate::libguestfs::Guestfish;
 use crate::link::{Inputs, Link};
 
 pub fn run(
@@ -34,13 +32,18 @@ pub fn run(
     mut inputs: Inputs,
     link: &Link,
 ) -> Result<v1::BackupProgress> {
+    let fish = Guestfish::start();
     let choice = job.choice.clone().unwrap_or_default();
     let (backup, notes) = damage::report(catalog, &choice.id, link, catalog.choose(&choice, link))?;
     link.meter.begin(format!("opening the disks of {}", backup.vm), 0);
     let disks = damage::report(catalog, &backup.id, link, Disks::of(catalog, &backup))?;
     // Only the repository's errors are damage. A backup is whole even if its file systems cannot be read.
     let check = || damage::report(catalog, &backup.id, link, disks.check());
-    let opened = Guestfish::launch(&disks).and_then(|fish| Guest::inspect(fish, &disks.names));
+    let opened = fish.and_then(|mut fish| {
+        let sector_bytes = Vec::from_iter(disks.all.iter().map(|disk| disk.sector_bytes));
+        fish.launch(disks.clone(), &sector_bytes)?;
+        Guest::inspect(fish, &disks.names)
+    });
     let mut guest = check().and(opened)?;
     loop {
         let last = match link.receive(&mut inputs)? {

@@ -15,8 +15,10 @@ mod direct;
 mod failure;
 mod feed;
 pub mod grants;
+mod guest;
 mod images;
 pub mod keys;
+mod libguestfs;
 mod link;
 mod memory;
 mod pins;
@@ -108,7 +110,7 @@ fn carry_out(job: &v1::MoverJob, inputs: Inputs, link: &Link) -> Result<v1::Back
         | Kind::Demote(_)
         | Kind::CopyPoint(_)
         | Kind::RemoveReplica(_) => replica::run(kind, inputs, link),
-        Kind::Guest(_) => Err(Status::unimplemented("no guest is prepared yet").into()),
+        Kind::Guest(job) => guest::run(job, link),
         Kind::Fetch(fetch) => images::fetch(fetch, settings::proxy_of(job), link),
         Kind::Import(import) => images::import(import, link),
         Kind::SourceVm(job) => source_vm::run(job, link),

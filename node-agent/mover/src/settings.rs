@@ -10,6 +10,8 @@ use bellwether_jail::{Cpu, Limits, Profile};
 use bellwether_proto::v1::{self, mover_job::Kind};
 use bellwether_proxy::{ProxySettings, ProxyUrl};
 
+use crate::libguestfs::{self, Guestfish, V2v};
+
 /// The nice value of jobs that no guest waits for. The kernel derives the I/O priority from it.
 const BACKGROUND_NICE: i32 = 5;
 /// The cgroup weights of background jobs and of other jobs. They are needed because a nice value counts only within one
@@ -21,6 +23,8 @@ const USUAL_WEIGHT: u32 = 100;
 const OOM_SCORE: &str = "500";
 /// The memory limit of a mover, including its page cache. It is enough for the largest recovery point of a replica.
 const MEMORY_BYTES: u64 = 4 << 30;
+/// The memory limit of a guest's conversion. Its appliance has 2.5 GiB, and its overlays are in memory.
+const CONVERSION_MEMORY_BYTES: u64 = 8 << 30;
 /// The thread limit of a mover. An instant restore needs the most: several for each of its concurrent reads.
 const TASKS_MAX: u32 = 1024;
 
@@ -68,6 +72,12 @@ pub struct Settings {
     /// It runs `guestfish`.
     #[arg(long)]
     pub browses: bool,
+    /// It runs `guestfish` twice, to read a guest and to write to it.
+    #[arg(long)]
+    pub names_nics: bool,
+    /// It runs `virt-v2v-in-place`.
+    #[arg(long)]
+    pub converts_guest: bool,
     /// The time zone of a retention.
     #[arg(long)]
     pub time_zone: Option<String>,
@@ -93,11 +103,14 @@ impl Settings {
             job.kind,
             Some(Kind::Backup(_) | Kind::Prune(_) | Kind::Verify(_) | Kind::Copy(_))
         );
+        let guest = if let Some(Kind::Guest(guest)) = &job.kind { Some(guest) } else { None };
         Self {
             background: is_upkeep || downloads || converts,
             downloads,
             converts,
             browses: matches!(job.kind, Some(Kind::Browse(_))),
+            names_nics: guest.is_some_and(|it| it.changes.is_none()),
+            converts_guest: guest.is_some_and(|it| it.changes.is_some()),
             port: port.or(source_port),
             time_zone,
             pid_namespace: host::pid_namespace(),
@@ -119,6 +132,12 @@ impl Settings {
         if self.browses {
             arguments.push("--browses".into());
         }
+        if self.names_nics {
+            arguments.push("--names-nics".into());
+        }
+        if self.converts_guest {
+            arguments.push("--converts-guest".into());
+        }
         if let Some(port) = self.port {
             arguments.push(format!("--port={port}").into());
         }
@@ -136,8 +155,9 @@ impl Settings {
     pub fn limits(&self, job: &v1::MoverJob, host_memory_bytes: u64) -> Limits {
         let for_index = if job.location.is_some() { host_memory_bytes / 2 } else { 0 };
         let weight = if self.background { BACKGROUND_WEIGHT } else { USUAL_WEIGHT };
+        let memory_bytes = if self.converts_guest { CONVERSION_MEMORY_BYTES } else { MEMORY_BYTES };
         Limits {
-            memory_bytes: MEMORY_BYTES.max(for_index),
+            memory_bytes: memory_bytes.max(for_index),
             tasks: TASKS_MAX,
             cpu: Cpu { weight, limit_percent: None },
         }
@@ -154,7 +174,18 @@ impl Settings {
         let Some(confinement) = confinement else { return Ok(()) };
         host::preload(self.pid_namespace, self.time_zone);
         if self.browses {
-            crate::browse::start_before_jail();
+            Guestfish::start_before_jail();
+        }
+        if self.names_nics {
+            Guestfish::start_before_jail();
+            Guestfish::start_before_jail();
+        }
+        if self.converts_guest {
+            V2v::start_before_jail();
+        }
+        if self.converts {
+            // The jail hides the programs, so look for them now.
+            libguestfs::installed();
         }
         let profile = match (self.converts, self.downloads) {
             (true, _) => Profile::Converter,

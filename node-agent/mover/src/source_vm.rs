@@ -16,6 +16,7 @@ use tonic::Status;
 
 use crate::failure::{Result, pass};
 use crate::images::{beside, rename_to, with_remedy, write_extents};
+use crate::libguestfs::installed;
 use crate::link::Link;
 use crate::restore::target;
 
@@ -76,6 +77,8 @@ fn examine(
             skipped.join("`, `")
         );
     }
+    report.has_guestfish = installed().guestfish.is_some();
+    report.has_virt_v2v = installed().virt_v2v.is_some();
     Ok(v1::SourceReport { vm: Some(vm), ..report })
 }
 

@@ -8,9 +8,9 @@ use rustix::fs::FileType;
 use tonic::Status;
 
 use super::fstab::{self, DiskNames, Table};
-use super::guestfish::{CommandError, Guestfish, Reply};
 use super::names::{self, to_bytes, to_text};
 use crate::failure::{Failure, Result};
+use crate::libguestfs::{CommandError, Guestfish, Reply};
 
 const ENTRIES_MAX: usize = 1000;
 /// A listing ends early at this size, which only long link targets reach.

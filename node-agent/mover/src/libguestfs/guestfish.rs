@@ -1,36 +1,29 @@
-//! Runs `guestfish` without privileges, and gives it commands.
+//! Runs `guestfish`, and gives it commands.
 
 use std::io::{self, Read, Write};
-use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
-use std::os::unix::net::UnixListener;
-use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::Child;
 use std::sync::Arc;
-use std::{env, fs, thread};
 
+use bellwether_nbd::Exports;
 use bellwether_types::hex;
 use bellwether_types::text::shorten;
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::retry_on_intr;
 use rustix::rand::{GetRandomFlags, getrandom};
-use tempfile::TempDir;
 use tonic::Status;
 
-use super::disks::Disks;
-use crate::failure::{Failure, Result, no_thread};
+use super::{Home, await_exit};
+use crate::failure::{Failure, Result};
 
-/// The user that replaces root. No jailed process has this uid, and libguestfs caches its appliance under it.
-const UID: u32 = 0x7000_0000;
-const SOCKET: &str = "disks";
-/// The appliance's kernel hangs on this paravirtual KVM, so there it runs under emulation.
-const PVM_MODULE: &str = "/sys/module/kvm_pvm";
+/// Removes the home also if no appliance is launched, because a jailed mover cannot.
+const SCRIPT: &str = r#"guestfish --no-progress-bars; rm -rf "$HOME""#;
 /// The first start builds the appliance, and a damaged file system can hang it.
 const SILENCE_MAX: Timespec = Timespec { tv_sec: 600, tv_nsec: 0 };
 const REPLY_BYTES_MAX: usize = 256 << 20;
 const ERROR_BYTES_MAX: usize = 16 << 10;
 
-static STARTED: Mutex<Option<io::Result<(Guestfish, UnixListener)>>> = Mutex::new(None);
+static STARTED: Mutex<Vec<io::Result<Guestfish>>> = Mutex::new(Vec::new());
 
 /// The output of a command, or its error.
 pub type Reply<T = Vec<u8>> = std::result::Result<T, CommandError>;
@@ -51,78 +44,53 @@ impl CommandError {
 
 pub struct Guestfish {
     process: Child,
-    directory: TempDir,
+    home: Home,
     /// A random line that ends each reply. The appliance never sees it, so no file can imitate it.
     end: String,
     buffer: Vec<u8>,
 }
 
-/// Starts the process ahead of the job, because a jailed mover cannot. It ends with the mover's PID namespace.
-pub fn start_before_jail() {
-    let started = Guestfish::start(&["unshare", "--net", "--ipc"]);
-    *STARTED.lock() = Some(started);
-}
-
 impl Guestfish {
-    fn start(wrapper: &[&str]) -> io::Result<(Self, UnixListener)> {
-        let private = fs::Permissions::from_mode(0o700);
-        // In memory, because the appliance replays journals into a plaintext overlay here.
-        let directory = tempfile::Builder::new()
-            .prefix("bellwether-files-")
-            .permissions(private)
-            .tempdir_in("/dev/shm")?;
-        let (home, socket) = (directory.path(), directory.path().join(SOCKET));
-        let listener = UnixListener::bind(&socket)?;
-        let mut command = Command::new("env");
-        command.args(wrapper).args(["setpriv", "--no-new-privs"]);
-        if rustix::process::geteuid().is_root() {
-            [&socket, home].into_iter().try_for_each(|it| chown(it, Some(UID), Some(UID)))?;
-            let kvm = fs::metadata("/dev/kvm").ok().map(|it| it.gid()).filter(|it| *it != 0);
-            let ids = [("reuid", UID), ("regid", UID), ("groups", kvm.unwrap_or(UID))];
-            command.args(ids.map(|(option, id)| format!("--{option}={id}")));
-        }
-        // The rest of the environment may hold credentials.
-        let kept = ["PATH", "LIBGUESTFS_PATH", "LIBGUESTFS_HV", "LIBGUESTFS_BACKEND_SETTINGS"];
-        command.env_clear();
-        if Path::new(PVM_MODULE).exists() {
-            command.env("LIBGUESTFS_BACKEND_SETTINGS", "force_tcg");
-        }
-        command.envs(kept.into_iter().filter_map(|it| Some((it, env::var_os(it)?))));
-        command.envs(["HOME", "XDG_RUNTIME_DIR", "LIBGUESTFS_TMPDIR"].map(|it| (it, home)));
-        command.env("LIBGUESTFS_BACKEND", "direct").current_dir("/");
-        command.args(["guestfish", "--no-progress-bars"]);
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    /// Starts a process ahead of the job, because a jailed mover cannot. It ends with the mover's PID namespace.
+    pub fn start_before_jail() {
+        let started = Self::spawn(&["unshare", "--net", "--ipc"]);
+        STARTED.lock().push(started);
+    }
+
+    /// Takes a process from before the jail, or else starts one.
+    pub fn start() -> Result<Self> {
+        let started = STARTED.lock().pop();
+        started.unwrap_or_else(|| Self::spawn(&[])).map_err(unusable)
+    }
+
+    fn spawn(wrapper: &[&str]) -> io::Result<Self> {
+        let home = Home::new()?;
         let mut end = [0; 16];
         getrandom(&mut end[..], GetRandomFlags::empty())?;
         let (end, buffer) = (format!("{}\n", hex::encode(&end)), vec![0; 1 << 16]);
-        Ok((Self { process: command.spawn()?, directory, end, buffer }, listener))
+        Ok(Self { process: home.shell(wrapper, SCRIPT).spawn()?, home, end, buffer })
     }
 
-    /// Boots the appliance with these disks. What it writes to them, such as a replayed journal, is discarded.
-    pub fn launch(disks: &Arc<Disks>) -> Result<Self> {
-        let started = STARTED.lock().take();
-        let (mut fish, listener) = started.unwrap_or_else(|| Self::start(&[])).map_err(unusable)?;
-        let served = Arc::clone(disks);
-        let accept = move || {
-            while let Ok((stream, _)) = listener.accept() {
-                let disks = Arc::clone(&served);
-                let serve = move || bellwether_nbd::serve(stream, &*disks);
-                let _the_appliance_notices = thread::Builder::new().spawn(serve);
-            }
-        };
-        thread::Builder::new().spawn(accept).map_err(no_thread)?;
-        let server = format!("server:unix:{}", fish.directory.path().join(SOCKET).display());
-        for (name, disk) in disks.all.iter().enumerate() {
+    /// Boots the appliance with these disks, whose names are their positions. Unless they are writable, what it writes
+    /// to them, such as a replayed journal, is discarded.
+    pub fn launch(
+        &mut self,
+        disks: Arc<dyn Exports + Send + Sync>,
+        sector_bytes: &[u32],
+    ) -> Result<()> {
+        let is_read_only = !disks.is_writable();
+        self.home.serve(disks)?;
+        let server = format!("server:unix:{}", self.home.socket().display());
+        for (name, bytes) in sector_bytes.iter().enumerate() {
             let add = format!(
-                "add-drive {name} readonly:true format:raw protocol:nbd blocksize:{}",
-                disk.sector_bytes
+                "add-drive {name} readonly:{is_read_only} format:raw protocol:nbd blocksize:{bytes}"
             );
-            fish.ask(&add, &[server.as_bytes()])?.map_err(unusable)?;
+            self.ask(&add, &[server.as_bytes()])?.map_err(unusable)?;
         }
-        let launched = fish.ask("launch", &[])?;
+        let launched = self.ask("launch", &[])?;
         // All files are open now. Removing them keeps others from the socket, and leaves nothing behind after a kill.
-        fish.ask("!rm -rf \"$HOME\"", &[])?.map_err(unusable)?;
-        launched.map(|_| fish).map_err(unusable)
+        self.ask("!rm -rf \"$HOME\"", &[])?.map_err(unusable)?;
+        launched.map(drop).map_err(unusable)
     }
 
     pub fn ask(&mut self, command: &str, arguments: &[&[u8]]) -> Result<Reply> {
@@ -183,12 +151,8 @@ impl Guestfish {
 
 impl Drop for Guestfish {
     fn drop(&mut self) {
-        // The end of its input makes guestfish stop the appliance. A jailed mover can only wait for the output to end.
-        drop(self.process.stdin.take());
-        if let Some(stdout) = &self.process.stdout {
-            let limit = Timespec { tv_sec: 1, tv_nsec: 0 };
-            let _ends_by_itself = poll(&mut [PollFd::new(stdout, PollFlags::IN)], Some(&limit));
-        }
+        // The end of its input makes guestfish stop the appliance.
+        await_exit(&mut self.process);
     }
 }
 
@@ -207,7 +171,7 @@ fn message(errors: &[u8]) -> String {
 
 fn unusable(why: impl std::fmt::Display) -> Failure {
     Failure(Status::failed_precondition(format!(
-        "guestfish cannot read the backup: {}; install the packages guestfish and libguestfs-xfs, and check that \
+        "guestfish cannot read the disks: {}; install the packages guestfish and libguestfs-xfs, and check that \
          `libguestfs-test-tool` works for an ordinary user",
         shorten(&why.to_string(), 300)
     )))
