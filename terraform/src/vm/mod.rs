@@ -4,7 +4,7 @@ use std::sync::LazyLock;
 
 use anyhow::{Context, Result, ensure};
 use bellwether_types::vm::settings::{self, Effect, Setting, Shape, table};
-use bellwether_types::vm::{BootDevice, Revision};
+use bellwether_types::vm::{BootDevice, Revision, Trunk};
 use bellwether_types::{DISKS_MAX, NICS_MAX};
 use serde_json::{Value, json};
 
@@ -186,6 +186,19 @@ fn spread_settings(definition: &mut Value, known: &Value) {
     }
 }
 
+/// Gives each NIC's trunk its spelling in `known`, if both have the same VLANs. The NICs are in the known order.
+fn keep_trunk_spellings(definition: &mut Value, known: &Value) {
+    let Some(nics) = definition.get_mut("nics").and_then(Value::as_array_mut) else { return };
+    for (nic, old) in nics.iter_mut().zip(items(&known["nics"])) {
+        let (Some(now), Some(spelling)) = (nic["trunk"].as_str(), old["trunk"].as_str()) else {
+            continue;
+        };
+        if Trunk::parse_optional(now).is_ok_and(|it| Trunk::parse_optional(spelling) == Ok(it)) {
+            nic["trunk"] = spelling.into();
+        }
+    }
+}
+
 /// Checks the settings that Terraform knows only as texts and numbers. The cluster would refuse a bad one only after a
 /// replacement has destroyed the old VM.
 fn review_settings(prior: &Value, config: &Value, notes: &mut Notes) -> Result<()> {
@@ -229,6 +242,9 @@ fn review_device_options(config: &Value) -> Result<()> {
         if let Some(bytes) = disk["sector_bytes"].as_u64() {
             ensure!(matches!(bytes, 512 | 4096), "`sector_bytes` is {bytes}; give 512 or 4096");
         }
+    }
+    for trunk in items(&config["nics"]).iter().map(|nic| &nic["trunk"]).filter(|it| is_known(it)) {
+        Trunk::parse_optional(text(trunk)).map_err(anyhow::Error::msg).context("`trunk`")?;
     }
     for (key, slots) in [("disks", DISKS_MAX), ("nics", NICS_MAX)] {
         for slot in items(&config[key]).iter().filter_map(|device| device["slot"].as_u64()) {
@@ -382,6 +398,7 @@ impl Kind for Vm {
                 plan["current"][key] = Value::Null;
             }
             spread_settings(&mut plan["current"], known);
+            keep_trunk_spellings(&mut plan["current"], known);
             plan["current"].take()
         }))
     }

@@ -45,6 +45,25 @@ fn a_balloon_target_of_the_whole_memory_is_no_change() {
 }
 
 #[test]
+fn a_trunk_in_another_order_or_form_is_no_drift() {
+    let with_trunk = |trunk: &str| json!({ "nics": [{ "network": "a", "trunk": trunk }] });
+    for (known, actual, read) in [
+        ("20-29,10", "10,20-29", "20-29,10"),
+        ("10+11", "10-11", "10+11"),
+        ("1-4094", "all", "1-4094"),
+        ("none", "", "none"),
+        ("20-29,10", "10", "10"),
+        ("10", "", ""),
+    ] {
+        let mut state = with_trunk(actual);
+        keep_trunk_spellings(&mut state, &with_trunk(known));
+        assert_eq!(state, with_trunk(read), "{known}");
+    }
+    review_device_options(&with_trunk(UNKNOWN)).unwrap();
+    assert!(review_device_options(&with_trunk("29-20")).is_err());
+}
+
+#[test]
 fn a_plan_refuses_a_bad_revision_or_boot_device() {
     review_machine(&json!({ "machine_revision": 2, "boot_order": ["cdrom", UNKNOWN] })).unwrap();
     for bad in [json!({ "machine_revision": 0 }), json!({ "boot_order": ["floppy"] })] {
