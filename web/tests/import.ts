@@ -111,6 +111,12 @@ export function importFromProxmox(page: Page): void {
 const diskFile = (directory: string, id: number) => join(directory, `images/${id}/vm-${id}-disk-0.raw`);
 const rowOf = (page: Page, name: string) => page.getByRole('row').filter({ has: field(page, `Select ${name}`) });
 
+/** The disks of the warm copies, which are listed while they are unfinished too. */
+async function warmDisks(page: Page): Promise<string[]> {
+  const { volumes } = await rest<{ volumes: { name: string }[] }>(page, 'GET', '/volumes?kind=disk');
+  return volumes.map((it) => it.name).filter((it) => it.startsWith('warm-'));
+}
+
 /** Has the wizard begin warm copies of stopped VMs, whose IDs count from `firstId`. */
 async function copyWarm(page: Page, directory: string, names: string[], firstId: number, tag: string): Promise<void> {
   const files = [];
@@ -192,12 +198,13 @@ export function importWarm(page: Page): void {
   });
 
   step('a discarded copy leaves no disk, and its source stays', async () => {
+    await eventually(async () => assert.equal((await warmDisks(page)).length, 1));
     await field(page, 'Tag').selectOption('');
     await button(page, 'Actions for warm-3').click();
     await page.getByRole('menuitem', { name: 'Discard…' }).click();
     await submit(page, 'Discard');
     await page.getByText('No warm imports').waitFor();
-    await eventually(async () => assert.doesNotMatch(await bell('disk', 'list'), /warm-/));
+    await eventually(async () => assert.deepEqual(await warmDisks(page), []));
     assert.deepEqual(await readFile(diskFile(directory, 713)), Buffer.alloc(1 << 20, 7));
     await rm(directory, { recursive: true });
   });
