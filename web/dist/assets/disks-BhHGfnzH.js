@@ -1,0 +1,1 @@
+export{t as CreateDisk}from"./disks-O5YHV2jt.js";

@@ -1,1 +1,0 @@
-export{t as CreateDisk}from"./disks-B6IKNkZY.js";

@@ -1,0 +1,1 @@
+export{n as WhatIf}from"./forecast-Dp1K5Cnb.js";

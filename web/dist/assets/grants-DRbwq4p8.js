@@ -1,0 +1,1 @@
+export{t as AddGrant}from"./grants-Bf1aW0Vk.js";

@@ -1,0 +1,1 @@
+export{t as AddRepository}from"./repositories-DM1L6b1A.js";

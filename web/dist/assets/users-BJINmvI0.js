@@ -1,1 +1,0 @@
-export{t as CreateUser}from"./users-DsOe9v1O.js";

@@ -1,0 +1,1 @@
+export{t as CreateUser}from"./users-Dms9e864.js";
