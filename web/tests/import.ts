@@ -4,7 +4,18 @@ import assert from 'node:assert/strict';
 import { mkdir, readFile, rm, writeFile } from 'node:fs/promises';
 import { join } from 'node:path';
 import type { Page } from 'playwright-core';
-import { button, dialog, field, inaccessible, rest, step, submit, unreadable, visit } from './browser.js';
+import {
+  button,
+  dialog,
+  expectedRefusals,
+  field,
+  inaccessible,
+  rest,
+  step,
+  submit,
+  unreadable,
+  visit,
+} from './browser.js';
 import { bell, eventually } from './cluster.js';
 import { ask, listed, option, toast } from './daily.js';
 
@@ -134,6 +145,7 @@ async function copyWarm(page: Page, directory: string, names: string[], firstId:
   await field(page, 'Directories of the disks').fill(directory);
   await field(dialog(page), 'Disks').selectOption('warm');
   await field(dialog(page), 'Tags').fill('no tag');
+  expectedRefusals.push(...names.map(() => '/vm-import-plan'));
   await button(dialog(page), 'Next').click();
   await field(dialog(page), 'Tags').and(page.locator('[aria-invalid=true]')).waitFor();
   await field(dialog(page), 'Tags').fill(tag);
@@ -176,17 +188,17 @@ export function importWarm(page: Page): void {
     await eventually(async () => assert.deepEqual(await listed(page), WARM.slice(0, 2)));
     await field(page, 'Select all on this page').check();
     await button(page, 'Cut over…').click();
-    await field(page, 'Descriptions').setInputFiles(join(directory, '713.conf'));
-    await button(dialog(page), 'Next').click();
-    await field(page, 'Descriptions').and(page.locator('[aria-invalid=true]')).waitFor();
     await field(page, 'Descriptions').setInputFiles(join(directory, '711.conf'));
+    await button(dialog(page), 'Next').click();
+    await dialog(page).getByText('The present description of warm-2').first().waitFor();
+    await field(page, 'Descriptions').and(page.locator('[aria-invalid=true]')).waitFor();
+    await field(page, 'Descriptions').setInputFiles([join(directory, '711.conf'), join(directory, '712.conf')]);
     await capture(page, 'cutover-source');
     await button(dialog(page), 'Next').click();
 
     const table = page.getByRole('table', { name: 'Cutovers' });
     await table.getByRole('row', { name: /^warm-1 Ready virtio0: 1 MiB to compare, because / }).waitFor();
     await table.getByRole('row', { name: /^warm-2 Ready virtio0: unchanged/ }).waitFor();
-    await dialog(page).getByText('choose its new description: warm-2').waitFor();
     assert(await button(dialog(page), 'Cut over 2 VMs').isDisabled());
     await field(page, 'They are all off').check();
     await capture(page, 'cutover-review');

@@ -1,11 +1,14 @@
 import { useEffect } from 'preact/hooks';
+import { ApiError } from '../api/error';
+import type { ClusterEvent } from '../api/types';
+import { sentence } from '../format';
 import { incidentText, incidentTitle, incidentTone, type Incident } from '../parts/incidents';
 import { overview } from '../state/health';
 import { recentEvents, recentTasks } from '../state/live';
 import { usePath } from '../state/router';
 import { savedStore } from '../state/saved';
 import { useStore } from '../state/store';
-import { toastWarnings } from '../state/toasts';
+import { toastError, toastWarnings } from '../state/toasts';
 import { Button, Notice } from '../ui';
 
 const SHOWN_MAX = 2;
@@ -14,17 +17,32 @@ const SHOWN_MAX = 2;
 const dismissed = savedStore('dismissed-incidents', '');
 const stateOf = ({ id, began_ms, level, title }: Incident) => `${id} ${began_ms} ${level} ${title}`;
 
-/** A failover that belongs to no incident, such as that to a standby after a VMM has crashed, gets a toast. */
-function announceOtherFailovers(): () => void {
+const WARM_FAILURE = /^(warm import of .*? failed): (.*)/s;
+
+/** Toasts the new events that the user would otherwise miss. */
+function announceEvents(): () => void {
   let newest: number | undefined;
   return recentTasks.subscribe(() => {
-    const { tasks } = recentTasks.get();
     const events = recentEvents.get();
-    const isFailover = (task: number) => tasks.some((it) => it.id === task && it.kind === 'failover');
-    const fresh = events.filter((it) => it.seq > (newest ?? Infinity) && !it.incident && isFailover(it.task));
-    toastWarnings(fresh.filter((it) => it.level === 'warn').map((it) => it.text));
+    const fresh = events.filter((it) => it.seq > (newest ?? Infinity) && !it.incident);
+    announceOtherFailovers(fresh);
+    announceWarmFailures(fresh);
     newest = events.at(-1)?.seq;
   });
+}
+
+/** A failover that belongs to no incident, such as that to a standby after a VMM has crashed. */
+function announceOtherFailovers(events: ClusterEvent[]): void {
+  const isFailover = (task: number) => recentTasks.get().tasks.some((it) => it.id === task && it.kind === 'failover');
+  toastWarnings(events.filter((it) => it.level === 'warn' && isFailover(it.task)).map((it) => it.text));
+}
+
+/** No request follows a warm import, which may last for days, and its list has only those that are running. */
+function announceWarmFailures(events: ClusterEvent[]): void {
+  for (const { text } of events) {
+    const [, subject, why] = WARM_FAILURE.exec(text) ?? [];
+    if (subject && why) toastError(new ApiError('task_failed', why), sentence(subject));
+  }
 }
 
 /** Tells of the current incidents on each view that does not show them itself. */
@@ -32,7 +50,7 @@ export function IncidentBanner() {
   const [section, id] = usePath();
   const all = useStore(overview).data?.incidents ?? [];
   const known = useStore(dismissed).split('\n');
-  useEffect(announceOtherFailovers, []);
+  useEffect(announceEvents, []);
   const isInView = (it: Incident) => !section || (section === 'incidents' && id === `${it.id}`);
   const news = all
     .filter((it) => !isInView(it) && !known.includes(stateOf(it)))

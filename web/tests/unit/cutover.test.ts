@@ -17,29 +17,31 @@ function copy(name: string, rest: object = {}): WarmImport {
 /** Each cutover as `VM=FILE`. */
 function matched(imports: WarmImport[], names: string[], directories: string[] = []): string[] {
   const files = names.map((name) => ({ name, size: 1 }) as File);
-  return cutoversOf(imports, { ...NO_OPTIONS, files, directories }).map(
-    (it) => `${it.copy.name}=${it.file?.name ?? ''}`,
-  );
+  return cutoversOf(imports, { ...NO_OPTIONS, files, directories }).map((it) => `${it.copy.name}=${it.file.name}`);
 }
 
 void test('descriptions are matched by file name, and a single VM takes any one file', () => {
   const wave = [copy('web'), copy('db')];
-  assert.deepEqual(matched(wave, ['db.xml', 'other.xml']), ['web=', 'db=db.xml']);
+  assert.deepEqual(matched(wave, ['db.xml', 'other.xml', 'web.xml']), ['web=web.xml', 'db=db.xml']);
   assert.deepEqual(matched([copy('web')], ['renamed.xml']), ['web=renamed.xml']);
-  for (const wrong of [['other.xml'], ['db.xml', 'db.xml'], ['db.xml', 'db.qcow2']])
+  for (const wrong of [
+    ['web.xml', 'db.xml', 'db.xml'],
+    ['web.xml', 'db.xml', 'db.qcow2'],
+  ])
     assert.throws(() => matched(wave, wrong), { field: 'files' });
 });
 
-void test('a Hyper-V VM needs a new description', () => {
+void test('every VM needs its present description', () => {
   const wave = [copy('web'), copy('dc', { product: 'hyperv', file_name: 'dc.json' })];
-  assert.throws(() => matched(wave, ['web.xml']), { field: 'files', message: /dc needs a new/ });
-  assert.deepEqual(matched(wave, ['dc.json']), ['web=', 'dc=dc.json']);
+  assert.throws(() => matched(wave, ['web.xml']), { field: 'files', message: /of dc, “dc.json”/, remedy: /Export-/ });
+  assert.throws(() => matched(wave, ['dc.json']), { field: 'files', message: /of web/ });
+  assert.throws(() => matched([copy('web')], []), { field: 'files' });
 });
 
 void test('an uploaded copy is left to bell, unless directories are given', () => {
   const uploaded = copy('db', { is_uploaded: true });
-  assert.deepEqual(matched([copy('web'), uploaded], []), ['web=']);
-  assert.deepEqual(matched([uploaded], [], ['/mnt/old']), ['db=']);
+  assert.deepEqual(matched([copy('web'), uploaded], ['web.xml']), ['web=web.xml']);
+  assert.deepEqual(matched([uploaded], ['db.xml'], ['/mnt/old']), ['db=db.xml']);
   assert.throws(() => matched([uploaded], []), { field: 'directories' });
   assert.throws(() => matched([uploaded], [], ['relative']), { field: 'directories' });
 });

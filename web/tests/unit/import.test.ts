@@ -35,8 +35,6 @@ void test('a source is accepted up to its limits, and beyond them the error name
     assert.throws(() => check({ files: wrong }), { field: 'files' });
   for (const wrong of [[], [...directories, '/mnt'], ['mnt/old']])
     assert.throws(() => check({ directories: wrong }), { field: 'directories' });
-  check({ tags: { 'team/wave-1': 'any text' } });
-  for (const key of ['', 'a b', 'a'.repeat(64)]) assert.throws(() => check({ tags: { [key]: '' } }), { field: 'tags' });
 });
 
 void test('each source network and VLAN is listed once, with the number of its VMs', () => {

@@ -8,7 +8,8 @@ import { PROGRESS_MS, TaskMeter, taskProgress } from '../../parts/tasks';
 import { now } from '../../state/live';
 import { useQuery } from '../../state/query';
 import { path } from '../../state/router';
-import { Button, Card, Facts, Loaded, Notice, Page, Stat } from '../../ui';
+import { can } from '../../state/session';
+import { Button, Card, ErrorNotice, Facts, Loaded, Notice, Page, Stat } from '../../ui';
 import { Downtime, Timeline } from './timeline';
 
 export function TaskPage({ id }: { id: number }) {
@@ -42,6 +43,7 @@ export function TaskPage({ id }: { id: number }) {
               {task.error && <Notice tone={task.cancelled ? 'info' : 'error'} title={sentence(task.error)} />}
               {task.warning && <Notice tone="warn" title={sentence(task.warning)} />}
               <Figures task={task} heardMs={last_contact_ms} />
+              <ImportNotes task={task} />
               <Downtime measures={task.measures} />
               <Timeline task={task} events={events} heardMs={last_contact_ms} />
               <PreCopy measures={task.measures} />
@@ -87,6 +89,22 @@ function Figures({ task, heardMs }: { task: Task; heardMs: number }) {
         </Stat>
       )}
     </div>
+  );
+}
+
+/** What an import, a cutover or a test has changed or left out. Only its result has that, which not everybody may see. */
+function ImportNotes({ task: { id, operation, outcome } }: { task: Task }) {
+  const hasResult = outcome === 'done' && ['import', 'upload'].includes(operation) && can('volume.manage');
+  const load = () => ok(api.GET('/tasks/{id}/result', { params: { path: { id } } }));
+  const { data, error } = useQuery(hasResult && load, [id], { live: false });
+  const notes = data?.work?.notes ?? [];
+  if (notes.length === 0) return error?.code === 'permission_denied' ? null : <ErrorNotice error={error} />;
+  return (
+    <Card title="Notes">
+      {notes.map((it) => (
+        <p>{sentence(it)}</p>
+      ))}
+    </Card>
   );
 }
 

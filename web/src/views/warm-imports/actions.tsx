@@ -3,7 +3,7 @@ import { cancelTask } from '../../api/task';
 import { plural } from '../../format';
 import { can } from '../../state/session';
 import { act } from '../../state/toasts';
-import { FormDialog, NumberField, SelectField, useForm, type MenuItem } from '../../ui';
+import { FormDialog, Notice, NumberField, SelectField, useForm, type MenuItem } from '../../ui';
 import { confirmItem, dialogItem } from '../shared/actions';
 import { forEachNamed, someOf } from '../vms/bulk';
 import { beginTasks } from '../vms/import/begin';
@@ -13,6 +13,8 @@ import { CutoverWizard } from './cutover';
 import { nameOf, subject, type WarmImport } from './cutovers';
 
 const WAIT_MINUTES_MAX = 1440;
+/** The clones of one selection run at the same time, and each takes the whole memory of its VM. */
+const TESTS_MAX = 4;
 const KEEP = [
   ['0', 'Not at all'],
   ['600', 'For 10 minutes'],
@@ -55,17 +57,26 @@ function TestBoot({ imports }: { imports: WarmImport[] }) {
   const body = { wait_s: values.minutes * 60, keep_s: Number(values.keep_s), convert: values.convert, detach: true };
   const run = ({ name }: WarmImport, signal: AbortSignal) =>
     ok(api.POST('/warm-imports/{name}/test', { params: { path: { name } }, body, signal }));
+  const areTooMany = imports.length > TESTS_MAX;
   return (
     <FormDialog
       title={`Test boot ${subject(imports)}`}
       action="Test"
+      disabled={areTooMany}
       onSubmit={() => beginTasks('Test boot', imports, nameOf, run)}
     >
       <p>
         A clone of each copy boots on an isolated network, and is then deleted. The test passes when qemu-guest-agent
         answers in the guest.
       </p>
-      {imports.length > 1 && <p class="muted">These boot at the same time: {someOf(imports.map(nameOf))}</p>}
+      {areTooMany && (
+        <Notice tone="error" title={`Select at most ${TESTS_MAX} VMs for a test`}>
+          Their clones boot at the same time, and each takes as much memory as its VM.
+        </Notice>
+      )}
+      {imports.length > 1 && !areTooMany && (
+        <p class="muted">These boot at the same time: {someOf(imports.map(nameOf))}</p>
+      )}
       <div class="fields">
         <NumberField
           label="Wait for the agent (minutes)"

@@ -1,6 +1,6 @@
 import { useState } from 'preact/hooks';
 import { count, plural, quoted } from '../../format';
-import { Badge, FormDialog, Notice, Table, type Column } from '../../ui';
+import { Badge, FormDialog, Table, type Column } from '../../ui';
 import { someOf } from '../vms/bulk';
 import { downtimeOf, planBlockers } from '../vms/import/candidates';
 import { Findings } from '../vms/import/findings';
@@ -32,7 +32,6 @@ export function CutoverReview({ imports, options, cutovers, onBack }: Props) {
   const ready = cutovers.filter(isReady);
   const blocked = cutovers.filter((it) => !isReady(it));
   const unproven = ready.filter((it) => it.plan?.may_run_unnoticed);
-  const undescribed = ready.filter((it) => !it.file);
   const uploaded = imports.filter((it) => needsBell(it, options.directories));
   return (
     <FormDialog
@@ -47,16 +46,8 @@ export function CutoverReview({ imports, options, cutovers, onBack }: Props) {
         {count(ready.length)} of {plural(imports.length, 'VM')} can be cut over.
         {blocked.length > 0 && ` ${plural(blocked.length, 'is', 'are')} blocked.`}
         {uploaded.length > 0 && ` Left to bell: ${someOf(uploaded.map(nameOf))}.`}
-        {ready.length > 1 && ' Keep this tab open until all cutovers have begun.'}
+        {ready.length > 1 && ' Keep this tab open until all cutovers have begun. Each task will show its notes.'}
       </p>
-      {undescribed.length > 0 && (
-        <Notice tone="warn" title="These VMs keep the descriptions of their imports">
-          <span>
-            If one has got a snapshot or another disk since, its newer data is missed. Go back, and choose its new
-            description: {someOf(namesOf(undescribed))}
-          </span>
-        </Notice>
-      )}
       <OffQuestion names={namesOf(unproven)} value={areOff} onChange={setAreOff} />
       <Table
         label="Cutovers"

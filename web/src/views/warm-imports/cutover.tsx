@@ -21,7 +21,7 @@ import {
 } from './cutovers';
 import { cutoverPlanner } from './requests';
 
-const KINDS = 'New ones, with the same file names, for Hyper-V and for any VM that was changed after its import';
+const KINDS = 'One for each VM, from after its shutdown, with the file name that the list shows';
 
 export function CutoverWizard({ imports }: { imports: WarmImport[] }) {
   const [options, setOptions] = useState(NO_OPTIONS);

@@ -17,8 +17,8 @@ export interface Options {
 
 export interface Cutover extends Planned {
   copy: WarmImport;
-  /** Its new description. */
-  file?: File;
+  /** The source's present description. */
+  file: File;
 }
 
 export const NO_OPTIONS: Options = { files: [], directories: [], compare: false, convert: false, start: false };
@@ -44,22 +44,24 @@ export function cutoversOf(imports: WarmImport[], { files, directories }: Option
   if (copies.length === 0) {
     refuse('directories', 'No node has read these disks.', 'Run the command above, or enter their directories.');
   }
+  const [only] = files;
   const isPair = imports.length === 1 && files.length === 1;
-  const cutovers = copies.map((copy) => ({ copy, file: isPair ? files[0] : descriptionOf(copy, files) }));
-  if (files.length > 0 && !cutovers.some((it) => it.file)) {
-    refuse('files', 'No file has the name of an imported description.', 'The list shows these names under Source.');
-  }
-  return cutovers;
+  return copies.map((copy) => ({ copy, file: isPair && only ? only : descriptionOf(copy, files) }));
 }
 
-function descriptionOf({ name, product, file_name }: WarmImport, files: File[]): File | undefined {
+function descriptionOf({ name, product, file_name }: WarmImport, files: File[]): File {
   const [file, twin] = files.filter((it) => it.name === file_name);
-  if (twin) refuse('files', `Two files are named “${file_name}”.`, 'Choose only the newer one.');
-  if (!file && product === 'hyperv') {
-    const remedy = `Shut it down, run Export-BellwetherVm.ps1 again, and choose “${file_name}”.`;
-    refuse('files', `The Hyper-V VM ${name} needs a new description.`, remedy);
+  if (twin) {
+    const remedy = 'Choose only the newer one. If they describe two VMs, cut those over one by one.';
+    refuse('files', `Two files are named “${file_name}”.`, remedy);
   }
-  return file;
+  if (file) return file;
+  const how = product === 'hyperv' ? 'run Export-BellwetherVm.ps1 again' : 'fetch that file again';
+  refuse(
+    'files',
+    `The present description of ${name}, “${file_name}”, is not chosen.`,
+    `Shut the VM down, and ${how}.`,
+  );
 }
 
 /** The command for each host from which `bell` has uploaded some of these copies. */

@@ -12,7 +12,7 @@ async function requestFor({ copy, file }: Cutover, { directories, compare, conve
     params: { path: { name: copy.name } },
     body: {
       warm_task: copy.task,
-      description: file && (await readDescription(file)),
+      description: await readDescription(file),
       directories: directoriesFor(copy.file_name, directories),
       compare,
       convert,

@@ -1,6 +1,8 @@
 import { useEffect, useState } from 'preact/hooks';
+import { api, ok } from '../../../api/client';
 import { isCancellation } from '../../../api/task';
 import { bytes, count, plural } from '../../../format';
+import { useQuery } from '../../../state/query';
 import { toastError } from '../../../state/toasts';
 import { Checkbox, FormDialog, Notice } from '../../../ui';
 import { someOf } from '../bulk';
@@ -18,6 +20,7 @@ import { OffQuestion } from './off-question';
 import { fetchPlans } from './planning';
 import { importPlanner, startImports, type Settings } from './requests';
 import { ReviewTable } from './review-table';
+import { WARM_MAX } from './source';
 
 /** Longer than for a search, because a plan costs more. */
 const TYPING_PAUSE_MS = 500;
@@ -40,6 +43,8 @@ export function ReviewStep({ settings, candidates, update, onBack }: Props) {
   const [mayMove, areOff] = [useConfirmation(moving), useConfirmation(unproven)];
   const isSafe = mayMove.value && areOff.value;
   const isWarm = settings.source.method === 'warm';
+  const waiting = useQuery(isWarm && (() => ok(api.GET('/warm-imports')))).data?.imports.length ?? 0;
+  const areTooMany = isWarm && waiting + selected.length > WARM_MAX;
   const blocked = candidates.filter(isBlocked).length;
   const total = selected.reduce((sum, it) => sum + (diskBytes(it) ?? 0), 0);
   const change = (ids: number[], edit: Partial<Candidate>) =>
@@ -50,7 +55,7 @@ export function ReviewStep({ settings, candidates, update, onBack }: Props) {
       title="Import VMs: review (3 of 3)"
       action={`${isWarm ? 'Copy' : 'Import'} ${plural(selected.length, 'VM')}`}
       danger={moving.length > 0}
-      disabled={selected.length === 0 || clashes.length > 0 || !isSafe || candidates.some(isOutdated)}
+      disabled={selected.length === 0 || clashes.length > 0 || areTooMany || !isSafe || candidates.some(isOutdated)}
       onBack={onBack}
       onSubmit={() => startImports(selected, settings)}
     >
@@ -63,6 +68,11 @@ export function ReviewStep({ settings, candidates, update, onBack }: Props) {
       {clashes.length > 0 && (
         <Notice tone="error" title="Selected VMs have the same name">
           <span>Rename them, or select only one of each: {someOf(clashes)}</span>
+        </Notice>
+      )}
+      {areTooMany && (
+        <Notice tone="error" title={`The cluster holds at most ${WARM_MAX} warm imports`}>
+          {`There is room for ${count(Math.max(WARM_MAX - waiting, 0))} more. Select fewer VMs, or cut some over first.`}
         </Notice>
       )}
       <OffQuestion names={unproven.map(targetName)} {...areOff} />

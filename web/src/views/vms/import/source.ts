@@ -7,10 +7,10 @@ export const EXTENSIONS = ['.vmx', '.conf', '.xml', '.json'];
 export const FILES_MAX = 1000;
 export const FILE_KIB_MAX = 256;
 export const DIRECTORIES_MAX = 16;
+/** How many warm imports the cluster holds at a time. */
+export const WARM_MAX = 128;
 /** What a node's reading of a source needs, each on the whole cluster. */
 export const NEEDED: Permission[] = ['vm.create', 'volume.manage', 'host.paths'];
-
-const VALID_TAG = /^[\w./-]{1,63}$/;
 
 export interface Source {
   files: File[];
@@ -37,14 +37,11 @@ export const NO_SOURCE: Source = {
 };
 
 /** Throws an error that names its field. */
-export function checkSource({ files, directories, tags }: Source): void {
+export function checkSource({ files, directories }: Source): void {
   if (files.length === 0) refuse('files', 'No file is chosen.', 'Choose the description of each VM.');
   checkFiles(files);
   if (directories.length === 0) refuse('directories', 'No directory is given.', 'Enter the one that holds the disks.');
   checkDirectories(directories);
-  for (const key of Object.keys(tags)) {
-    if (!VALID_TAG.test(key)) refuse('tags', `The tag “${key}” is not valid.`, 'Use 1 to 63 letters, digits and -_./');
-  }
 }
 
 export function checkFiles(files: File[]): void {

@@ -1,1 +1,0 @@
-export{t as CreateDisk}from"./disks-O5YHV2jt.js";

@@ -1,1 +1,0 @@
-export{t as AddGrant}from"./grants-Bf1aW0Vk.js";

@@ -1,1 +1,0 @@
-export{t as AddRepository}from"./repositories-DM1L6b1A.js";

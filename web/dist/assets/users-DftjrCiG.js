@@ -1,1 +1,0 @@
-export{t as CreateUser}from"./users-Dms9e864.js";

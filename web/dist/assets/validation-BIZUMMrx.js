@@ -1,1 +1,0 @@
-export{n as Validation}from"./validation-B2eLp_UT.js";
