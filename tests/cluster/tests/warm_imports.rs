@@ -81,7 +81,7 @@ async fn a_hyperv_vm_is_cut_over_from_its_checkpoint_under_any_leader() -> Resul
     site.refused(&import, "running").await?;
     through_kills(&mut site, &format!("{import} --warm"), false).await?;
     ensure!(site.bell("vm list").await? == json!([]));
-    site.refused("vm create sql --no-nic --disk 1M", "busy with task").await?;
+    site.refused("vm create sql --no-nic --disk size=1M", "busy with task").await?;
     site.refused("vm cutover sql --yes", "running").await?;
 
     // A cutover is cancelled after it has written, and the source is then reverted to its checkpoint.
@@ -225,7 +225,7 @@ async fn a_test_boot_leaves_the_copy_unchanged_and_a_cancellation_deletes_it() -
 
     let (_, kills) = through_kills(&mut site, "vm cutover web --test", true).await?;
     ensure!(kills > 3, "{kills}");
-    site.refused("vm cutover mute --test --wait 2s", "agent").await?;
+    site.refused("vm cutover mute --test --agent-wait 2s", "agent").await?;
     let listed = warm_imports(&site).await?;
     ensure!(
         listed[0]["last_test"]["error"].as_str().is_some_and(|it| it.contains("agent")),
