@@ -17,6 +17,7 @@ use crate::base::rpc::BoxStream;
 use crate::base::view;
 use crate::scope::{self, Scope};
 use crate::tasks::service;
+use crate::transfer::source_vm::awaits_cutover;
 
 const INTERVAL: Duration = Duration::from_millis(500);
 const SILENCE_MAX: Duration = Duration::from_secs(5);
@@ -113,12 +114,17 @@ impl Watcher {
         events
     }
 
-    /// The tasks to show, and how many are running. If there are too many to show, finished tasks are dropped first.
+    /// The tasks to show, and how many are running. If there are too many to show, finished tasks and waiting warm
+    /// imports are dropped first.
     fn tasks(&self, state: &State) -> (Vec<v1::Task>, u64) {
         let sees = |task: &AnyTask<'_>| scope::sees_task(&self.caller, state, *task);
         let mut shown: Vec<AnyTask<'_>> = state.all_tasks().filter(sees).collect();
         let running = shown.iter().filter(|task| !task.has_ended()).count();
-        shown.sort_by_key(|task| (task.has_ended(), std::cmp::Reverse(task.id())));
+        let waits = |task: &AnyTask<'_>| match task {
+            AnyTask::Cluster(task) => task.work.as_ref().is_some_and(awaits_cutover),
+            AnyTask::Vm(_) => false,
+        };
+        shown.sort_by_key(|task| (waits(task) || task.has_ended(), std::cmp::Reverse(task.id())));
         shown.truncate(TASKS_MAX);
         shown.sort_by_key(|task| std::cmp::Reverse(task.id()));
         let viewer = Scope::viewing(&self.caller);

@@ -83,12 +83,13 @@ fn a_wave_is_cut_over_and_a_failure_does_not_stop_it() {
     assert_eq!(request.description, std::fs::read(format!("{directory}/db.xml")).unwrap());
 
     state.lock().fails.clear();
-    std::fs::remove_file(format!("{directory}/app.xml")).unwrap();
+    let (present, moved) = (format!("{directory}/app.xml"), format!("{directory}/app.old"));
+    std::fs::rename(&present, &moved).unwrap();
+    expect(&lab.bell("vm cutover web app"), 1, "present description with --description");
+    std::fs::rename(&moved, &present).unwrap();
     let ran = lab.bell("vm cutover web app web --disk-dir /nas -o json");
-    expect(&ran, 0, "the description from the warm import is used");
     assert_eq!(column(&ran, "vm_id"), json!(["id-web", "id-app"]));
     let request = state.lock().cut_over.pop().unwrap();
-    assert!(request.description.is_empty());
     assert_eq!(request.directories, ["/nas", directory.as_str()]);
     expect(&lab.bell("vm cutover --all"), 3, "there are no warm imports");
 }

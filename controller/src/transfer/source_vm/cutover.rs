@@ -151,6 +151,10 @@ fn plan(
 ) -> Plan {
     let mut plan = plan::plan(controller, scope, copy.vm_id, request, findings);
     let reply = &mut plan.reply;
+    if cutover.description.is_empty() {
+        let text = "only its present description shows a snapshot or a disk that was added since the copy; give that";
+        reply.blockers.push(text.into());
+    }
     if let Some(blocker) = other_source(&copy.source(), &findings.vm, copy.listed.task) {
         reply.blockers.insert(0, blocker);
     }

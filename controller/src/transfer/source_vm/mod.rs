@@ -24,6 +24,7 @@ use std::sync::Arc;
 
 use bellwether_core::access::auth::Permission;
 use bellwether_core::version;
+use bellwether_core::vm::profile::{Edit, Profile};
 use bellwether_import::source_vm::DESCRIPTION_BYTES_MAX;
 use bellwether_proto::v1;
 use bellwether_types::DISKS_MAX;
@@ -32,13 +33,12 @@ use prost::Message;
 
 pub use self::cutover::{cut_over_vm, plan_cutover};
 pub use self::trial::test_warm_import;
-pub(super) use self::warm::awaits_cutover;
-pub use self::warm::{hash_warm_disk, list_warm_imports};
+pub use self::warm::{awaits_cutover, hash_warm_disk, list_warm_imports};
 use super::appliance::check_appliance_options;
 use super::import::IMPORT;
 use crate::base::commit::refusal;
 use crate::base::controller::Controller;
-use crate::base::error::Error;
+use crate::base::error::{Error, in_field};
 use crate::base::rpc::BoxStream;
 use crate::scope::{Requester, Scope};
 use crate::tasks::Task;
@@ -161,6 +161,8 @@ impl Request {
             let text = "only an OVA has configurations; leave that option out";
             return Err(Error::invalid(text).with_field("configuration"));
         }
+        let edit = Edit { set_tags: source.tags.clone().into_iter().collect(), ..Edit::default() };
+        Profile::default().edited(edit).map_err(refusal).map_err(in_field("tags"))?;
         if source.warm && source.adopt {
             let text = "an adoption copies nothing, so it cannot be warm; choose one of the two";
             return Err(Error::invalid(text).with_field("warm"));

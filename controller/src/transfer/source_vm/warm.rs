@@ -91,6 +91,7 @@ pub async fn hold(task: &Arc<Task>) -> Result<v1::WorkProgress, Error> {
         let _else_deleted_after_the_task = delete_volume(controller, &upload).await;
     }
     let (id, paths) = (task.new_vm_id(0), task.read(disk_paths));
+    // The console and `bell` recognise this text.
     task.progress.step("waiting for the cutover");
     let is_taken = until(controller, |state| {
         if state.vms.contains_key(&id) {

@@ -72,9 +72,7 @@ pub async fn plan(
     }
     require_off(&mut vm, &status);
     if let Some(why) = why_stored {
-        vm.warn(format!(
-            "{why}, so the description from the warm import is used; give a newer one with --description"
-        ));
+        vm.block(format!("{why}; give the source's present description with --description"));
     }
     Ok(vm)
 }
