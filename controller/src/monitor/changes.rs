@@ -85,7 +85,8 @@ impl Watcher {
         let events = self.events(&state);
         self.after = Some(state.next_event.saturating_sub(1));
         self.sent = Some((revision, Instant::now()));
-        self.has_running = tasks_running > 0;
+        let waiting = state.running_work().filter(|work| awaits_cutover(work)).count();
+        self.has_running = tasks_running > waiting as u64;
         v1::ClusterChange {
             revision: format!("{revision:016x}"),
             events,

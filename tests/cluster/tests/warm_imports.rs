@@ -81,7 +81,7 @@ async fn a_hyperv_vm_is_cut_over_from_its_checkpoint_under_any_leader() -> Resul
     site.refused(&import, "running").await?;
     through_kills(&mut site, &format!("{import} --warm"), false).await?;
     ensure!(site.bell("vm list").await? == json!([]));
-    site.refused("vm create sql --no-nic --disk size=1M", "busy with task").await?;
+    site.refused("vm create sql --no-nic --memory 64M --disk size=1M", "busy with task").await?;
     site.refused("vm cutover sql --yes", "running").await?;
 
     // A cutover is cancelled after it has written, and the source is then reverted to its checkpoint.
