@@ -183,7 +183,7 @@ impl Settings {
         if self.converts_guest {
             V2v::start_before_jail();
         }
-        if self.converts {
+        if self.converts || self.names_nics || self.converts_guest {
             // The jail hides the programs, so look for them now.
             libguestfs::installed();
         }

@@ -13,9 +13,8 @@ use std::ops::ControlFlow;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use bellwether_broker::fs::{Open, open, space};
+use bellwether_broker::fs::{Open, open, seek_data, seek_hole, space};
 use bellwether_types::DiskFormat;
-use rustix::fs::{SeekFrom as Place, seek};
 use rustix::io::Errno;
 
 use crate::header::{ImageError, SECTOR_BYTES};
@@ -146,13 +145,15 @@ impl Source {
 
 /// The extent of a file that begins at `from`, cut off at `end`.
 pub(crate) fn raw_stretch(file: &File, from: u64, end: u64) -> io::Result<Stretch> {
-    match seek(file, Place::Data(from)) {
+    match seek_data(file, from) {
         Ok(start) if start > from => Ok(Stretch { end: start.min(end), is_data: false }),
-        Ok(_) => Ok(Stretch { end: seek(file, Place::Hole(from))?.min(end), is_data: true }),
-        Err(Errno::NXIO) => Ok(Stretch { end, is_data: false }),
-        // Block devices do not support seeking to holes.
-        Err(Errno::INVAL) => Ok(Stretch { end, is_data: true }),
-        Err(error) => Err(error.into()),
+        Ok(_) => Ok(Stretch { end: seek_hole(file, from)?.min(end), is_data: true }),
+        Err(error) => match Errno::from_io_error(&error) {
+            Some(Errno::NXIO) => Ok(Stretch { end, is_data: false }),
+            // Block devices do not support seeking to holes.
+            Some(Errno::INVAL) => Ok(Stretch { end, is_data: true }),
+            _ => Err(error),
+        },
     }
 }
 

@@ -255,12 +255,12 @@ fn await_mds(file: BorrowedFd) -> io::Result<()> {
 }
 
 /// The offset of the next data, or ENXIO if only a hole follows.
-fn seek_data(file: impl AsFd, offset: u64) -> io::Result<u64> {
+pub fn seek_data(file: impl AsFd, offset: u64) -> io::Result<u64> {
     on_files(OnFile::SeekData(offset), &[file.as_fd()])
 }
 
 /// The offset of the next hole, or of the end of the file.
-fn seek_hole(file: impl AsFd, offset: u64) -> io::Result<u64> {
+pub fn seek_hole(file: impl AsFd, offset: u64) -> io::Result<u64> {
     on_files(OnFile::SeekHole(offset), &[file.as_fd()])
 }
 
