@@ -176,6 +176,10 @@ foreach ($vm in $vms) {
     }
     # Several VMs can have the same name.
     $file = Join-Path $directory ('{0}-{1}.json' -f ($vm.Name -replace '[^\w.-]+', '_'), "$($vm.Id)".Substring(0, 8))
-    [IO.File]::WriteAllText($file, (ConvertTo-Json (ConvertTo-Inventory $vm $isFrozen) -Depth 4) + "`n")
-    Get-Item -LiteralPath $file
+    try {
+        [IO.File]::WriteAllText($file, (ConvertTo-Json (ConvertTo-Inventory $vm $isFrozen) -Depth 4) + "`n")
+        Get-Item -LiteralPath $file
+    } catch {
+        Write-Error -ErrorAction Continue "$($vm.Name) is not described, so do not import an older $($file): $_"
+    }
 }

@@ -199,6 +199,12 @@ pub struct CutoverArgs {
     /// Install virtio drivers in each guest, even if its import had no --convert
     #[arg(long)]
     pub convert: bool,
+    /// Do not install virtio drivers, even if the import had --convert
+    #[arg(long, conflicts_with = "convert")]
+    pub no_convert: bool,
+    /// Add to the network mappings of the import, or replace one; can be repeated
+    #[arg(long, value_name = "FROM=TO", value_parser = parse::network_mapping)]
+    pub map_network: Vec<(String, String)>,
     /// Compare every block; needed if the base of a source disk has changed since the copy
     #[arg(long)]
     pub compare: bool,
@@ -216,7 +222,8 @@ pub struct CutoverArgs {
 }
 
 /// The options that neither `--list` nor `--test` takes.
-const CUTOVER_ONLY: [&str; 5] = ["dry_run", "start", "compare", "description", "disk_dir"];
+const CUTOVER_ONLY: [&str; 7] =
+    ["dry_run", "no_convert", "map_network", "start", "compare", "description", "disk_dir"];
 
 // A doc comment here would become the help of `bell vm cutover`.
 #[derive(Args, Debug)]

@@ -188,6 +188,12 @@ async fn a_qemu_vm_is_cut_over_by_its_bitmap_or_else_by_comparing() -> Result<()
     web.write(1 << 19, 3);
     web.qemu.quit();
     ensure!(methods(&site, "web").await? == "bitmap compare");
+    let overlay = site.cluster.root().join("web/snapshot");
+    let mut create = Command::new("qemu-img");
+    create.args(["create", "-q", "-f", "qcow2", "-F", "qcow2", "-b", "vm-100-disk-0.qcow2"]);
+    ensure!(create.arg(&overlay).status()?.success());
+    site.refused("vm cutover web --yes", "older than the snapshot").await?;
+    fs::remove_file(overlay)?;
     through_kills(&mut site, "vm cutover web --yes", false).await?;
     web.is_imported_as(&site, "web").await?;
 
@@ -239,7 +245,10 @@ async fn a_test_boot_leaves_the_copy_unchanged_and_a_cancellation_deletes_it() -
     leaves_only(&site, 1).await?;
     site.refused("vm cutover mute --yes", "no warm import").await?;
     ensure!(methods(&site, "web").await? == "unchanged");
-    site.bell("vm cutover web --yes --start").await?;
+    site.bell("cluster shutdown --yes").await?;
+    site.refused("vm cutover web --yes --start", "cut over, but not started").await?;
+    site.bell("cluster start").await?;
+    site.bell("vm start web").await?;
     ensure!(site.bell("vm show web").await?["state"] == "running");
     has_contents(&site, "web", &[&image]).await?;
     becomes_idle(&site).await?;

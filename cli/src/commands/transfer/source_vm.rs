@@ -14,7 +14,7 @@ mod warm;
 mod warm_disks;
 mod wave;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use bellwether_import::Location;
@@ -148,12 +148,7 @@ fn common_request(
         let host = warm_copies::this_host();
         source.origin = Some(v1::ClientOrigin { host, qmp, ..Default::default() });
     }
-    for (from, to) in &given.map_network {
-        if source.networks.insert(from.clone(), to.clone()).is_some_and(|other| other != *to) {
-            return Err(Failure::usage(format!("--map-network maps `{}` twice", excerpt(from)))
-                .remedy("keep one, or tell its VLANs apart as NAME.VLAN"));
-        }
-    }
+    source.networks.extend(mappings(&given.map_network)?);
     Ok(v1::VmImportRequest {
         source: Some(source),
         name: args.name.clone().unwrap_or_default(),
@@ -161,6 +156,17 @@ fn common_request(
         vm: Some(options),
         ..Default::default()
     })
+}
+
+fn mappings(given: &[(String, String)]) -> Result<BTreeMap<String, String>, Failure> {
+    let mut networks = BTreeMap::new();
+    for (from, to) in given {
+        if networks.insert(from.clone(), to.clone()).is_some_and(|other| other != *to) {
+            return Err(Failure::usage(format!("--map-network maps `{}` twice", excerpt(from)))
+                .remedy("keep one, or tell its VLANs apart as NAME.VLAN"));
+        }
+    }
+    Ok(networks)
 }
 
 fn disk_directories(given: &[PathBuf]) -> Result<Vec<String>, Failure> {

@@ -16,8 +16,9 @@ use crate::dr::Role;
 use crate::maintenance::shutdown::ShutdownPhase;
 use crate::placement::topology::positions;
 use crate::state::{Desired, Index, Level, Liveness, Member, Node, Place, Runner, State, Vm};
-use crate::storage::catalog::VolumeState;
+use crate::storage::catalog::{VolumeKind, VolumeState};
 use crate::tasks::cluster_task::{ClusterTask, ClusterTaskKind};
+use crate::tasks::work::{Target, WARM};
 use crate::vm::hardware::{self, HardwareChange};
 
 const INTERRUPTED: &str = "ended by the recovery of the cluster";
@@ -70,6 +71,7 @@ impl State {
         // These tokens may have been used in the lost part of the log.
         self.tokens.clear();
         self.dr.invitations.clear();
+        self.warn_of_warm_copies(at);
         // Forget the unfinished volumes. In the lost part of the log, they may have been completed, or their paths
         // reused.
         self.catalog.volumes.retain(|_, volume| volume.state == VolumeState::Ready);
@@ -97,6 +99,28 @@ impl State {
         self.event(at, Level::Warn, EventSubject::default(), text);
         if suspends {
             self.suspend_access(at);
+        }
+    }
+
+    /// The recovery adopts the files of a warm import like any others, although they may lack the source's changes.
+    fn warn_of_warm_copies(&mut self, at: u64) {
+        let mut names = Vec::new();
+        for work in self.running_work().filter(|work| work.steps.contains_key(WARM)) {
+            for target in &work.targets {
+                if let Target::Volume(path) = target
+                    && let Some(volume) = self.catalog.volumes.get(path)
+                    && (volume.kind, volume.state) == (VolumeKind::Disk, VolumeState::Creating)
+                {
+                    names.push(volume.name.clone());
+                }
+            }
+        }
+        for name in names {
+            let text = format!(
+                "disk {name} was the copy of a warm import; unless its VM was cut over, it is outdated or inconsistent, \
+                 so delete it"
+            );
+            self.event(at, Level::Warn, EventSubject::default(), text);
         }
     }
 

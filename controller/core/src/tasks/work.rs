@@ -19,6 +19,9 @@ use crate::state::State;
 /// The name of the recorded step in which a task stores its result.
 pub const RESULT: &str = "result";
 
+/// The name of the step that only a warm import has. It records the parts of its `WarmImport` that never change.
+pub const WARM: &str = "warm";
+
 /// The most operations that can run at once, not counting those that move VMs between sites.
 pub const RUNNING_MAX: usize = 256;
 

@@ -427,3 +427,40 @@ fn a_later_recovery_outranks_an_earlier_one_and_terms_stay_exact_in_json() {
     assert!(term_after(7, year_2200_s + 1) > first && term_after(first, 0) > first);
     assert!(first < 1 << 53);
 }
+
+#[test]
+fn a_recovery_names_the_disks_that_were_warm_copies() {
+    use crate::storage::catalog::{Volume, VolumeKind, VolumeState};
+    use crate::tasks::work::{Operation, Target, WARM, Work, WorkChange};
+    let case = Case::after(|model, _| {
+        let path = "/s/disks/web-0.raw".to_owned();
+        let volume = Volume {
+            name: "web-0".into(),
+            kind: VolumeKind::Disk,
+            storage: "default".into(),
+            bytes: 512,
+            state: VolumeState::Creating,
+            created_at: 0,
+            source: String::new(),
+            pool: String::new(),
+            peak_bytes: 0,
+            is_from_host: false,
+            exported_vm: None,
+            has_large_sectors: false,
+            export_number: None,
+        };
+        model.state.put_volume(path.clone(), volume);
+        let work = Work {
+            operation: Operation::Import,
+            targets: [Target::Volume(path)].into(),
+            steps: [(WARM.to_owned(), Vec::new())].into(),
+            ..Work::default()
+        };
+        let (subject, by, pool) = (String::new(), String::new(), String::new());
+        let change = crate::command::Change::Work(WorkChange::Begin { subject, by, pool, work });
+        let begun = model.state.apply(crate::command::Command { at: model.now, change });
+        assert!(matches!(begun, Outcome::Task(_)), "{begun:?}");
+    });
+    let warning = "disk web-0 was the copy of a warm import";
+    assert!(case.model.state.events.iter().any(|it| it.text.starts_with(warning)));
+}

@@ -16,7 +16,7 @@ use bellwether_types::text::excerpt;
 
 use super::examine::{self, Findings};
 use super::plan::{self, Plan, UPLOAD};
-use super::run::Import;
+use super::run::{self, Import};
 use super::warm::WarmCopy;
 use super::{Call, Request, guest};
 use crate::backup::mover::Job;
@@ -29,7 +29,7 @@ use crate::tasks::job::run_task;
 use crate::tasks::{Begin, Step};
 use crate::transfer::import::IMPORT;
 use crate::transfer::movers;
-use crate::vms::start::{create_once, start_created};
+use crate::vms::start::create_once;
 
 /// The step that records the task of the warm copy, and whether the VM is to start.
 const CHOSEN: &str = "the warm copy";
@@ -112,7 +112,8 @@ fn request(
     import.vm.get_or_insert_default().start |= cutover.start;
     let source = import.source_vm.get_or_insert_default();
     source.is_off = cutover.is_off;
-    source.convert |= cutover.convert;
+    source.convert = (source.convert || cutover.convert) && !cutover.skips_conversion;
+    source.networks.extend(cutover.networks.clone());
     if !cutover.description.is_empty() {
         source.description.clone_from(&cutover.description);
     }
@@ -152,16 +153,14 @@ fn plan(
     let mut plan = plan::plan(controller, scope, copy.vm_id, request, findings);
     let reply = &mut plan.reply;
     if cutover.description.is_empty() {
-        let text = "only its present description shows a snapshot or a disk that was added since the copy; give that";
+        let text = "a snapshot or a disk that was added since the copy would be missed; give the source's present description";
         reply.blockers.push(text.into());
     }
     if let Some(blocker) = other_source(&copy.source(), &findings.vm, copy.listed.task) {
         reply.blockers.insert(0, blocker);
     }
-    // Hyper-V's files seldom show that it runs, so the proof is a description that is newer than the copy's.
-    let first = copy.request().ok().and_then(|it| it.source_vm).unwrap_or_default().description;
-    reply.may_run_unnoticed |=
-        findings.vm.product == "hyperv" && request.source.description == first;
+    // Hyper-V's files seldom show that it runs, and it may have been started since its description was written.
+    reply.may_run_unnoticed |= findings.vm.product == "hyperv";
     reply.changes = match &cutover.uploaded {
         Some(uploaded) => uploaded.changes.clone(),
         None => findings.changes.clone(),
@@ -170,9 +169,10 @@ fn plan(
     if !reply.changes.is_empty() {
         reply.downtime_s = Some(plan::duration_s(reply, changed_bytes(&reply.changes)));
     }
-    // Only an upload takes space beside the copy, and only for the blocks that turn out to differ.
+    // Changes may fill holes of the copy, and an upload is stored first. What a comparison will find is unknown.
     let listed = Vec::from_iter(reply.changes.iter().filter(|it| it.method != COMPARE).cloned());
-    plan.needed_bytes = if reply.method == UPLOAD { changed_bytes(&listed) } else { 0 };
+    let copies = if reply.method == UPLOAD { 2 } else { 1 };
+    plan.needed_bytes = changed_bytes(&listed).saturating_mul(copies);
     plan.counted_bytes = copy.listed.disk_bytes.iter().sum();
     plan
 }
@@ -202,10 +202,10 @@ fn other_source(copied: &v1::SourceVm, now: &v1::SourceVm, task: u64) -> Option<
 }
 
 pub async fn run(call: &Call<'_>, cutover: v1::CutoverRequest) -> Result<v1::WorkProgress, Error> {
-    let Call { controller, scope, task, .. } = call;
+    let task = call.task;
     let done = create_once(task, Box::pin(create(call, cutover))).await?;
     let start = task.recall::<v1::CutoverRequest>(CHOSEN).is_some_and(|it| it.start);
-    if start { start_created(controller, scope, task, done).await } else { Ok(done) }
+    Ok(if start { run::start(call, done).await } else { done })
 }
 
 async fn create(

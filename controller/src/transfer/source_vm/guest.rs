@@ -26,7 +26,7 @@ const NOTE_CHARS_MAX: usize = 600;
 pub fn plan(request: &Request, findings: &Findings, reply: &mut v1::VmImportPlan) {
     if request.source.convert && !findings.has_virt_v2v {
         reply.blockers.push(format!(
-            "a conversion needs virt-v2v-in-place; install the package virt-v2v on node {}, or do not convert it",
+            "a conversion needs virt-v2v-in-place; install the package virt-v2v on node {}, or go without",
             findings.node.name
         ));
     } else if request.source.convert {
@@ -55,6 +55,15 @@ fn may_rename_nics(findings: &Findings) -> bool {
     has_names && !findings.vm.os.starts_with("windows")
 }
 
+fn keeps_nic_names(request: &Request, findings: &Findings) -> bool {
+    may_rename_nics(findings) && findings.has_guestfish && !request.source.skips_nic_names
+}
+
+/// Whether [`prepare`] does anything.
+pub fn may_change(request: &Request, findings: &Findings) -> bool {
+    request.source.convert || keeps_nic_names(request, findings)
+}
+
 /// Changes the guest on the complete `targets` of `vm`, which does not exist yet. Returns notes for the user.
 pub async fn prepare(
     import: &Import<'_>,
@@ -68,7 +77,7 @@ pub async fn prepare(
     if request.source.convert {
         notes = convert(import, new, job.clone(), targets).await?.notes;
     }
-    if may_rename_nics(findings) && findings.has_guestfish && !request.source.skips_nic_names {
+    if keeps_nic_names(request, findings) {
         notes.extend(run_job(import, job).await?.notes);
     }
     Ok(notes)

@@ -158,7 +158,11 @@ fn plan_disks(
             reply.blockers.push(rejection.text);
         }
     }
-    if controller.state().catalog.encrypting.contains(&reply.storage) {
+    let encrypts = controller.state().catalog.encrypting.contains(&reply.storage);
+    if encrypts && request.update.is_some() {
+        let text = "Its disks are not encrypted, although their storage now encrypts new ones";
+        reply.warnings.push(text.into());
+    } else if encrypts {
         reply.blockers.push(format!(
             "storage {} encrypts its disks, and an import would put plaintext there; import to another storage, and \
              then move the disks with `bell vm disk move`",
@@ -254,7 +258,7 @@ impl Plan {
             && free_bytes < self.needed_bytes
         {
             self.reply.warnings.push(format!(
-                "Its disks take {}, and storage {} has only {} free",
+                "It needs about {}, and storage {} has only {} free",
                 describe(self.needed_bytes),
                 self.reply.storage,
                 describe(free_bytes)

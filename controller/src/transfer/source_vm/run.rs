@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use bellwether_core::Vm;
 use bellwether_core::access::auth::Permission;
 use bellwether_core::storage::catalog::VolumeKind;
 use bellwether_core::tasks::work;
+use bellwether_core::{TaskKind, Vm};
 use bellwether_failpoint as failpoint;
 use bellwether_proto::v1;
 use bellwether_types::text::{excerpt, shorten};
@@ -51,14 +51,14 @@ pub struct Import<'a> {
 }
 
 pub async fn run(call: &Call<'_>, request: v1::ImportRequest) -> Result<v1::WorkProgress, Error> {
-    let Call { controller, scope, task, .. } = call;
+    let task = call.task;
     if task.read(warm::awaits_cutover) {
         return warm::hold(task).await;
     }
     let source = request.source_vm.as_ref();
     let is_warm = source.is_some_and(|it| it.warm);
     let moves_files = source.is_some_and(|it| it.adopt && it.moves_files);
-    let start = !is_warm && request.vm.as_ref().is_some_and(|it| it.start);
+    let starts = !is_warm && request.vm.as_ref().is_some_and(|it| it.start);
     let done = create_once(task, Box::pin(create(call, request))).await?;
     if is_warm {
         return warm::hold(task).await;
@@ -66,7 +66,24 @@ pub async fn run(call: &Call<'_>, request: v1::ImportRequest) -> Result<v1::Work
     if moves_files {
         release(task).await?;
     }
-    if start { start_created(controller, scope, task, done).await } else { Ok(done) }
+    Ok(if starts { start(call, done).await } else { done })
+}
+
+/// Starts the new VM. A failure does not fail the task, because the user might then go back to the source.
+pub async fn start(call: &Call<'_>, mut done: v1::WorkProgress) -> v1::WorkProgress {
+    let Call { controller, scope, task, .. } = call;
+    let has_begun = task.value(TaskKind::Start.as_str()).is_some();
+    done.start_error = if !has_begun && task.check_recent().is_err() {
+        "the VM was created, but not started: the leader has changed, and the source may have been started meanwhile"
+            .into()
+    } else {
+        match start_created(controller, scope, task, done.clone()).await {
+            Ok(started) => return started,
+            Err(error) => error.message().into(),
+        }
+    };
+    done.notes.push(done.start_error.clone());
+    done
 }
 
 /// Creates the VM, or for a warm import only its disks.
@@ -166,8 +183,11 @@ impl<'a> Import<'a> {
             files.disks.push(v1::FoundDisk { version, raw_path, ..Default::default() });
         }
         let first = task.once(FILES, files.clone()).await?;
-        let may_have_written = self.request.source.moves_files && task.value(ADOPTED).is_some();
-        if first.disks == files.disks || may_have_written { Ok(()) } else { Err(changed()) }
+        if first.disks == files.disks || self.may_write_source() { Ok(()) } else { Err(changed()) }
+    }
+
+    fn may_write_source(&self) -> bool {
+        self.request.source.moves_files && self.call.task.value(ADOPTED).is_some()
     }
 
     async fn bring_disks(
@@ -205,8 +225,8 @@ impl<'a> Import<'a> {
         let Plan { reply, vm, disk_bytes, .. } = plan;
         let (mut vm, extras) = vm.ok_or_else(|| Error::internal("the plan has no VM"))?;
         let guest_notes = guest::prepare(self, new, &vm, targets).await?;
-        // A conversion takes long enough for someone to start the source.
-        if self.request.source.convert && self.call.upload.is_none() {
+        // That can take long enough for the source to be started.
+        if guest::may_change(&self.request, &self.findings) && self.call.upload.is_none() {
             self.examine_again().await?;
         }
         attach(new, &mut vm, targets, &disk_bytes).await?;
@@ -256,7 +276,8 @@ impl<'a> Import<'a> {
         if !now.refusal.is_empty() {
             return Err(Error::refused(now.refusal));
         }
-        if now.versions() == self.findings.versions() { Ok(()) } else { Err(changed()) }
+        let is_same = now.versions() == self.findings.versions();
+        if is_same || self.may_write_source() { Ok(()) } else { Err(changed()) }
     }
 
     /// Stores the upload, if there is one, and returns its file.

@@ -128,16 +128,21 @@ impl Trial<'_> {
         };
         self.copy.note_test(task, &result).await?;
         self.keep(result.at_ms).await;
-        if !result.error.is_empty() {
-            return Err(Error::refused(result.error));
+        let done: v1::WorkProgress = task.recall(CLONED).unwrap_or_default();
+        if result.error.is_empty() {
+            return Ok(done);
         }
-        Ok(task.recall(CLONED).unwrap_or_default())
+        let notes = String::from_iter(done.notes.iter().map(|note| format!(" ({note})")));
+        Err(Error::refused(format!("{}{notes}", result.error)))
     }
 
     async fn clone_copy(&self, request: Request, new: &mut NewVolumes) -> Result<(), Error> {
         let Call { controller, scope, task, .. } = self.call;
         let mut findings = task.unless_cancelled(examine::examine(controller, &request)).await?;
         let mut notes = Vec::new();
+        if self.copy.listed.revision > 0 {
+            notes.push("a cutover that has failed may have left the copy half updated".into());
+        }
         if !findings.vm.nics.is_empty() && self.vm.create_network().await?.is_none() {
             findings.vm.nics.clear();
             notes.push("the VM had no NICs, because no node manages networks".into());

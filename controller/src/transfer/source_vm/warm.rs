@@ -15,7 +15,7 @@ use bellwether_core::command::Change;
 use bellwether_core::storage::catalog::VolumeState;
 use bellwether_core::tasks::cluster_task::ClusterTask;
 use bellwether_core::tasks::exclusion::with_remedy;
-use bellwether_core::tasks::work::{self, Operation, Work, WorkStep};
+use bellwether_core::tasks::work::{self, Operation, WARM, Work, WorkStep};
 use bellwether_proto::v1;
 use bellwether_types::capability::SOURCE_VMS;
 use bellwether_types::text::excerpt;
@@ -39,8 +39,6 @@ use crate::transfer::import::SOURCE;
 use crate::transfer::upload::{import_request, note_stored};
 use crate::vms::temporary::IMPORT_TEST_PREFIX;
 
-/// The step that records the parts of the `WarmImport` that never change.
-const WARM: &str = "warm";
 /// The step that records that the copy is complete.
 pub const COPIED: &str = "copied";
 /// With a task's ID, the steps by which a cutover announces its first write, and a test records its result.
@@ -97,17 +95,22 @@ pub async fn hold(task: &Arc<Task>) -> Result<v1::WorkProgress, Error> {
         if state.vms.contains_key(&id) {
             return Some(true);
         }
-        let is_held = |path: &String| {
-            state.volume_at(path.as_ref()).is_some_and(|it| it.state == VolumeState::Creating)
-        };
-        if paths.iter().all(is_held) { None } else { Some(false) }
+        if paths.iter().all(|path| is_unfinished(state, path)) { None } else { Some(false) }
     });
     let outcome = task.unless_cancelled(is_taken).await;
     if controller.state().vms.contains_key(&id) {
         return Ok(v1::WorkProgress { vm_id: id.to_string(), ..Default::default() });
     }
     outcome?;
-    Err(Error::refused("a disk of the warm copy was deleted; import the VM again"))
+    Err(disk_gone())
+}
+
+fn is_unfinished(state: &State, path: &str) -> bool {
+    state.volume_at(path.as_ref()).is_some_and(|it| it.state == VolumeState::Creating)
+}
+
+fn disk_gone() -> Error {
+    Error::refused("the warm copy no longer has its disks; import the VM again")
 }
 
 fn disk_paths(work: &Work) -> Vec<String> {
@@ -206,6 +209,9 @@ impl WarmCopy {
     pub async fn disks(&self, controller: &Controller) -> Result<Vec<Target>, Error> {
         let mut disks = Vec::new();
         for path in disk_paths(&self.work) {
+            if !is_unfinished(&controller.state(), &path) {
+                return Err(disk_gone());
+            }
             let (worker, file) = worker_for(controller, &path, None).await?;
             disks.push(Target { file, worker });
         }

@@ -13,7 +13,7 @@ use bellwether_proto::v1;
 use bellwether_types::text::{excerpt, shell_word};
 
 use super::wave::{self, Action};
-use super::{disk_directories, run, search};
+use super::{disk_directories, mappings, run, search};
 use crate::args::CutoverArgs;
 use crate::command_line::cluster_options;
 use crate::commands::Session;
@@ -28,6 +28,7 @@ const NONE: &str = "there are no warm imports; `bell vm import --warm` begins on
 
 pub async fn cutover(session: &Session<'_>, args: &CutoverArgs) -> Result<(), Failure> {
     let directories = disk_directories(&args.disk_dir)?;
+    let networks = mappings(&args.map_network)?;
     let description = args.description.as_deref().map(search::read).transpose()?;
     let cluster = session.cluster()?;
     let imports = select(warm_copies::list(&cluster).await?, args)?;
@@ -47,7 +48,7 @@ pub async fn cutover(session: &Session<'_>, args: &CutoverArgs) -> Result<(), Fa
         ))
         .remedy("omit it, or cut that VM over by itself"));
     }
-    let given = plan::Given { args, description, directories };
+    let given = plan::Given { args, description, directories, networks };
     let count = imports.len();
     let mut vms = Vec::new();
     for import in imports {
@@ -82,7 +83,7 @@ fn select(
         let Some(import) = all.iter().find(|it| it.name == *name) else {
             let message = format!("there is no warm import `{}`", excerpt(name));
             return Err(Failure::new(Exit::NotFound, message).remedy(
-                "`bell vm cutover --list` shows the warm imports, and `bell vm list` the VMs that are cut over",
+                "`bell vm cutover --list` shows the warm imports, and `bell vm list` the VMs that are cut over already",
             ));
         };
         if !named.contains(import) {

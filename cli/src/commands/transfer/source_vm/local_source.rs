@@ -2,6 +2,8 @@
 
 use std::ops::ControlFlow;
 use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bellwether_import::source_vm::qemu::{Host, State, Status};
 use bellwether_import::source_vm::{SourceDisks, read_description};
@@ -26,6 +28,8 @@ pub struct LocalSource {
     pub directories: Vec<String>,
     /// The monitor socket that the user has given.
     pub qmp: Option<PathBuf>,
+    /// Whether its product has shown it to be off, so that nobody was asked.
+    pub was_off: Arc<AtomicBool>,
 }
 
 impl LocalSource {
@@ -64,12 +68,20 @@ impl LocalSource {
                 return status;
             }
         }
-        host.inspect(&self.file_name, &self.description, None)
+        let status = host.inspect(&self.file_name, &self.description, None);
+        self.was_off.fetch_or(matches!(status.state, State::Off), Ordering::Relaxed);
+        status
     }
 
-    /// Fails if this host knows that the source is not off.
+    /// Fails if this host knows that the source is not off, or no longer knows that it is.
     pub fn check_stopped(&self) -> Result<(), Error> {
-        check_stopped(&self.status().state)
+        match self.status().state {
+            State::Unknown(why) if self.was_off.load(Ordering::Relaxed) => Err(Error::SourceRuns {
+                sign: format!("it was off, but now {why}"),
+                remedy: "check whether it has moved to another host, and repeat the command",
+            }),
+            state => check_stopped(&state),
+        }
     }
 
     /// Runs a step of the plan on a thread of its own.
@@ -102,6 +114,10 @@ pub fn require_off<T>(vm: &mut Planned<T>, status: &Status) {
         vm.block(sentence(&error));
     }
     vm.is_off = matches!(status.state, State::Off);
+    // The reader's warnings say that its file does not show these.
+    if status.autostarts.is_some() || status.is_ha_resource.is_some() {
+        vm.plan.warnings.retain(|it| !it.starts_with("the file does not show"));
+    }
     if status.autostarts == Some(true) {
         vm.warn(
             "libvirt starts the source when its host boots; turn that off with `virsh autostart --disable`".into(),

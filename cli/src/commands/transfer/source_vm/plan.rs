@@ -255,7 +255,13 @@ pub async fn plan(
         && !is_live
     {
         let socket = excerpt(&socket.to_string_lossy());
-        vm.warn(format!("No QEMU answers at `{socket}`, so its disks are read from their files"));
+        if vm.plan.blockers.is_empty() {
+            vm.warn(format!(
+                "No QEMU answers at `{socket}`, so its disks are read from their files"
+            ));
+        } else {
+            vm.block(format!("no QEMU answers at `{socket}`; if the VM runs, correct --qmp"));
+        }
     }
     Ok(vm)
 }

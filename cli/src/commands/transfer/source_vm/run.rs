@@ -81,10 +81,15 @@ pub async fn conclude<T>(
     if session.global.detach {
         return report(vm, &done, &format!("{} in task {}", action.doing, done.task), None);
     }
-    for note in &done.notes {
+    for note in done.notes.iter().filter(|note| **note != done.start_error) {
         if !vm.plan.differences.contains(note) && !vm.plan.warnings.contains(note) {
             session.output.warning(&format!("{}: {note}", vm.label()));
         }
+    }
+    if !done.start_error.is_empty() {
+        let remedy = format!("keep the source off, and run `bell vm start {}`", vm.label());
+        let failure = Failure::new(Exit::Refused, done.start_error.clone()).remedy(remedy);
+        return report(vm, &done, &format!("{verb}, but not started"), Some(failure));
     }
     if done.start_task == 0 {
         return report(vm, &done, verb, None);

@@ -154,10 +154,6 @@ impl Reader<'_> {
         );
         // Its build of QEMU has image locking off by default.
         self.vm.takes_no_locks = true;
-        self.vm.warnings.push(
-            "Proxmox VE does not lock its disks, so a running source may go unnoticed; check `qm status ID`"
-                .into(),
-        );
         if let Some(architecture) = self.settings.take("arch") {
             kvm::check_architecture(&mut self.vm, architecture);
         }

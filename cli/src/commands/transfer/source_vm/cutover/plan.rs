@@ -1,6 +1,7 @@
 //! Asks the cluster what a cutover would do, with the source as it is now.
 
 use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use bellwether_import::Job;
@@ -24,6 +25,7 @@ pub struct Given<'a> {
     pub args: &'a CutoverArgs,
     pub description: Option<Description>,
     pub directories: Vec<String>,
+    pub networks: BTreeMap<String, String>,
 }
 
 pub struct Cutover {
@@ -71,7 +73,12 @@ pub async fn plan(
         vm.ask(cluster).await?;
     }
     require_off(&mut vm, &status);
+    let is_dump = vm.work.import.product == "libvirt" && given.description.is_none();
+    if is_dump && status.description.is_none() && why_stored.is_none() {
+        vm.warn(format!("libvirt cannot be asked here, so `{}` must be a present dump", vm.file));
+    }
     if let Some(why) = why_stored {
+        vm.plan.blockers.clear();
         vm.block(format!("{why}; give the source's present description with --description"));
     }
     Ok(vm)
@@ -84,6 +91,8 @@ fn new_cutover(given: &Given<'_>, import: v1::WarmImport) -> Planned<Cutover> {
         compare: given.args.compare,
         start: given.args.start,
         convert: given.args.convert,
+        skips_conversion: given.args.no_convert,
+        networks: given.networks.clone().into_iter().collect(),
         warm_task: import.task,
         ..Default::default()
     };

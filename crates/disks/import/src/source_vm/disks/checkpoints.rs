@@ -1,42 +1,82 @@
-//! Notices a Hyper-V checkpoint that is newer than the description, which then names an outdated disk.
+//! Notices a Hyper-V checkpoint or a qcow2 overlay that is newer than the description, which then names an outdated disk.
 
-use std::path::Path;
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
 
-use bellwether_broker::fs;
+use bellwether_broker::fs::{self, Open};
 use bellwether_input::has_extension;
+use rustix::fs::OFlags;
 
 use super::watch::Watched;
 use crate::Error;
 
 /// The length of `_GUID`, which Hyper-V appends to a disk's name for each checkpoint.
 const SUFFIX_LEN: usize = 37;
+const BACKING_NAME_BYTES_MAX: u32 = 1023;
 
 /// Fails if a checkpoint's file of this disk lies beside it, is not in its chain, and was written after it.
 pub(super) fn check_newest(files: &[Watched]) -> Result<(), Error> {
+    let Some(disk) = files.first().and_then(|top| disk_name(&top.image.path())) else {
+        return Ok(());
+    };
+    refuse_newer(files, "checkpoint", |other| {
+        has_extension(other, "avhdx") && disk_name(other).as_ref() == Some(&disk)
+    })
+}
+
+/// The same for an external snapshot of QEMU. Only a cutover checks this, because a template has overlays too.
+pub(super) fn check_no_overlay(files: &[Watched]) -> Result<(), Error> {
+    let Some(path) = files.first().map(|top| top.image.path()) else { return Ok(()) };
+    refuse_newer(files, "snapshot", |other| {
+        backing_name(other).is_some_and(|name| name.file_name() == path.file_name())
+    })
+}
+
+fn refuse_newer(
+    files: &[Watched],
+    noun: &str,
+    is_child: impl Fn(&Path) -> bool,
+) -> Result<(), Error> {
     let Some(top) = files.first() else { return Ok(()) };
     let path = top.image.path();
-    let Some(disk) = disk_name(&path) else { return Ok(()) };
     let directory = fs::parent(&path);
     let failed = |source| Error::Open { path: directory.to_owned(), source };
     let written = fs::stat(&path).map_err(failed)?;
     for entry in fs::read_dir(directory).map_err(failed)? {
         let other = directory.join(&entry.name);
-        if !has_extension(&other, "avhdx")
-            || disk_name(&other).as_ref() != Some(&disk)
-            || files.iter().any(|file| file.image.path() == other)
-        {
+        if files.iter().any(|file| file.image.path() == other) {
             continue;
         }
         let Ok(stat) = fs::stat(&other) else { continue };
-        if (stat.modified_s, stat.modified_ns) >= (written.modified_s, written.modified_ns) {
+        let is_newer =
+            (stat.modified_s, stat.modified_ns) >= (written.modified_s, written.modified_ns);
+        if stat.is_file() && is_newer && is_child(&other) {
             return Err(top.image.invalid(format!(
-                "is older than the checkpoint `{}`, whose changes would be lost; export the description again, or if \
+                "is older than the {noun} `{}`, whose changes would be lost; export the description again, or if \
                  that file is not the VM's present disk, move it away",
                 other.display()
             )));
         }
     }
     Ok(())
+}
+
+/// The backing file that a qcow2 image names; `None` for any other file.
+fn backing_name(path: &Path) -> Option<PathBuf> {
+    let flags = OFlags::NONBLOCK | OFlags::NOFOLLOW;
+    let file = fs::open(path, Open::read().flags(flags.bits().cast_signed())).ok()?;
+    let mut header = [0; 20];
+    file.read_exact_at(&mut header, 0).ok()?;
+    let offset = u64::from_be_bytes(*header[8..].first_chunk()?);
+    let length = u32::from_be_bytes(*header[16..].first_chunk()?);
+    if !header.starts_with(b"QFI\xfb") || offset == 0 || length > BACKING_NAME_BYTES_MAX {
+        return None;
+    }
+    let mut name = vec![0; length as usize];
+    file.read_exact_at(&mut name, offset).ok()?;
+    Some(OsString::from_vec(name).into())
 }
 
 /// The name that a VHDX and its checkpoints share, in lower case.

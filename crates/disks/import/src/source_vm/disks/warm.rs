@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use bellwether_proto::v1;
 use bellwether_types::text::excerpt;
 
-use super::{Disk, SourceDisks};
+use super::{Disk, SourceDisks, checkpoints};
 use crate::changes::{self, Ranges};
 use crate::{Error, Job, for_each_extent_in};
 
@@ -15,8 +15,7 @@ const EXPORT_WARM: &str =
     "describe it with `Export-BellwetherVm.ps1 -Warm`, and keep the checkpoint that this takes";
 const MOVE_AND_ADOPT: &str = "the disks of a running VMware VM cannot be read; move them to a storage of the cluster \
                               with Storage vMotion, shut the VM down, and import it with --adopt instead of --warm";
-const RUN_ON_HOST: &str =
-    "run `bell` on the source's host, where it reads the disks from QEMU; or shut the VM down";
+const RUN_ON_HOST: &str = "run `bell` on the source's host, where it reaches QEMU through virsh, Proxmox VE or --qmp; or shut the VM down";
 
 /// Why the disks are opened.
 #[derive(Clone, Copy)]
@@ -95,6 +94,7 @@ impl SourceDisks {
         }
         let mut changes = Vec::new();
         for (disk, mark) in self.disks.iter().zip(&update.marks) {
+            checkpoints::check_no_overlay(&disk.files)?;
             changes.push(disk.changes(job, mark, update)?);
         }
         Ok(changes)

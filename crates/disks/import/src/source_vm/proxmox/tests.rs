@@ -58,7 +58,7 @@ fn an_ordinary_vm_is_kept_with_one_difference() {
     assert_eq!((vm.nics[0].mac.as_str(), vm.nics[0].vlan), ("bc:24:11:00:00:01", 30));
     assert_eq!(vm.differences.len(), 1, "{:#?}", vm.differences);
     assert_says(&vm.differences, "/dev/vda");
-    assert_eq!(vm.warnings.len(), 2, "{:#?}", vm.warnings);
+    assert_eq!(vm.warnings.len(), 1, "{:#?}", vm.warnings);
     assert!(vm.blockers.is_empty());
 }
 
@@ -197,5 +197,5 @@ fn a_trunk_that_no_nic_can_have_blocks() {
 
 #[test]
 fn the_lack_of_locks_is_a_warning() {
-    assert_says(&with("").warnings, "`qm status ID`");
+    assert!(with("").takes_no_locks);
 }
