@@ -430,26 +430,10 @@ fn a_later_recovery_outranks_an_earlier_one_and_terms_stay_exact_in_json() {
 
 #[test]
 fn a_recovery_names_the_disks_that_were_warm_copies() {
-    use crate::storage::catalog::{Volume, VolumeKind, VolumeState};
+    use crate::storage::catalog::VolumeKind;
     use crate::tasks::work::{Operation, Target, WARM, Work, WorkChange};
     let case = Case::after(|model, _| {
-        let path = "/s/disks/web-0.raw".to_owned();
-        let volume = Volume {
-            name: "web-0".into(),
-            kind: VolumeKind::Disk,
-            storage: "default".into(),
-            bytes: 512,
-            state: VolumeState::Creating,
-            created_at: 0,
-            source: String::new(),
-            pool: String::new(),
-            peak_bytes: 0,
-            is_from_host: false,
-            exported_vm: None,
-            has_large_sectors: false,
-            export_number: None,
-        };
-        model.state.put_volume(path.clone(), volume);
+        let path = super::catalog::add_volume(model, VolumeKind::Disk, "web-0");
         let work = Work {
             operation: Operation::Import,
             targets: [Target::Volume(path)].into(),

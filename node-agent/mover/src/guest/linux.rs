@@ -13,7 +13,7 @@ const FILE_BYTES_MAX: u64 = 256 << 10;
 const SWAP_SIGNATURE_OFFSET: &[u8] = b"4086";
 const HIBERNATION_SIGNATURES: [&[u8]; 4] =
     [b"S1SUSPEND", b"S2SUSPEND", b"ULSUSPEND", b"LINHIB0001"];
-/// What libblkid calls a device with such a signature.
+/// The type that libblkid gives a device with such a signature.
 const HIBERNATION_TYPE: &str = "swsuspend";
 const SELINUX_LABEL: &[u8] = b"security.selinux";
 /// udev ignores a file with this name.

@@ -54,7 +54,7 @@ pub trait Files {
     fn read(&mut self, path: &str) -> Result<Option<String>>;
 }
 
-/// What the settings say about interfaces. All of it is untrusted.
+/// The interfaces that the settings name. All of it is untrusted.
 #[derive(Default, PartialEq, Eq, Debug)]
 pub struct Configuration {
     /// Names and shell patterns, also of bridges and other virtual interfaces.

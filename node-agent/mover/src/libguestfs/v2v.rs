@@ -189,7 +189,7 @@ fn domain(overlays: &[File], is_uefi: bool) -> String {
     )
 }
 
-/// What the program has said. Each of its messages is also a line of JSON.
+/// The program's messages so far. Each is also a line of JSON.
 #[derive(Default)]
 struct Log {
     is_done: bool,
