@@ -6,6 +6,7 @@ use anyhow::{Result, bail, ensure};
 use bellwether_test_support::wait::retry_every;
 
 use super::Runner;
+use crate::wire::Outcome;
 
 /// The timeout of a command, meant only to catch a hang. It is long because `bell vm create --image` copies a disk.
 const TIMEOUT: Duration = Duration::from_secs(900);
@@ -55,7 +56,12 @@ impl Runner<'_> {
                 let limit = TIMEOUT.as_secs() - 5;
                 let script =
                     format!("bell() {{ command bell --timeout {limit}s \"$@\"; }}; {script}");
-                self.lab.exec_ok(&self.name(host)?, &["sh", "-c", &script], TIMEOUT)?
+                let outcome =
+                    self.lab.exec(&self.name(host)?, &["sh", "-c", &script], "", TIMEOUT)?;
+                let Outcome { code, stdout, stderr } = outcome;
+                ensure!(code == 0, "it exited with {code}: {}", format!("{stdout}{stderr}").trim());
+                stderr.lines().for_each(|line| self.lab.note(&format!("  {line}")));
+                stdout
             }
         };
         output.lines().for_each(|line| self.lab.note(&format!("  {line}")));
