@@ -81,8 +81,11 @@ pub async fn conclude<T>(
     if session.global.detach {
         return report(vm, &done, &format!("{} in task {}", action.doing, done.task), None);
     }
-    for note in done.notes.iter().filter(|note| **note != done.start_error) {
-        if !vm.plan.differences.contains(note) && !vm.plan.warnings.contains(note) {
+    let mut known = [vm.plan.differences.clone(), vm.plan.warnings.clone()].concat();
+    known.extend(vm.plan.source.iter().flat_map(|source| source.warnings.clone()));
+    known.push(done.start_error.clone());
+    for note in &done.notes {
+        if !known.contains(note) {
             session.output.warning(&format!("{}: {note}", vm.label()));
         }
     }
