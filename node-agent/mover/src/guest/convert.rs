@@ -1,4 +1,4 @@
-//! Converts a guest with `virt-v2v-in-place`, and stores what that has written as a change set. The disks are only read.
+//! Converts a guest with `virt-v2v-in-place`, and stores its writes as a change set. The disks are only read.
 
 use std::fs::File;
 

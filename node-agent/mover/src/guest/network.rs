@@ -12,6 +12,7 @@ use tonic::Status;
 use crate::failure::Result;
 
 const FILES_MAX: usize = 1000;
+const BYTES_MAX: usize = 4 << 20;
 const INTERFACES: &str = "/etc/network/interfaces";
 /// The scripts that read `ifcfg` files skip these.
 const BACKUP_ENDINGS: [&str; 7] = ["~", ".bak", ".old", ".orig", ".rpmnew", ".rpmorig", ".rpmsave"];
@@ -59,8 +60,8 @@ pub trait Files {
 pub struct Configuration {
     /// Names and shell patterns, also of bridges and other virtual interfaces.
     pub names: BTreeSet<String>,
-    /// The addresses by which settings find a NIC, with the name that they also require, if any.
-    pub by_mac: BTreeMap<Mac, Option<String>>,
+    /// The addresses by which settings find a NIC, with the names or patterns that they also require.
+    pub by_mac: BTreeMap<Mac, BTreeSet<String>>,
     /// The names that the guest already gives to addresses.
     pub renamed: BTreeMap<Mac, String>,
 }
@@ -68,42 +69,33 @@ pub struct Configuration {
 impl Configuration {
     pub fn read(files: &mut impl Files) -> Result<Self> {
         let mut found = Self::default();
-        let mut seen = BTreeSet::new();
+        let mut reader = Reader { files, seen: BTreeSet::new(), searches: 0, bytes: 0 };
         let mut included = vec![INTERFACES.to_owned()];
         while let Some(pattern) = included.pop() {
-            for (path, text) in read_new(files, &pattern, &mut seen)? {
+            for (path, text) in reader.read_new(&pattern)? {
                 included.extend(found.add_ifupdown(&path, &text));
             }
-            check_count(included.len())?;
         }
         for (pattern, parse) in FORMATS {
-            for (path, text) in read_new(files, pattern, &mut seen)? {
+            for (path, text) in reader.read_new(pattern)? {
                 parse(&mut found, path.rsplit('/').next().unwrap_or_default(), &text);
             }
         }
         Ok(found)
     }
 
-    /// Adds each word, without the suffix of a VLAN or an alias, as in `eth0.10` or `eth0:1`.
     fn add_names(&mut self, words: &str) {
-        for word in words.split_whitespace() {
-            let name = word.split(['.', ':', '=']).next().unwrap_or_default();
-            if !name.is_empty() && !name.starts_with('!') {
-                self.names.insert(name.into());
-            }
-        }
+        self.names.extend(names_in(words));
     }
 
-    /// Adds settings that apply to an interface with one of these names, and one of these addresses. Either may be empty.
+    /// Adds settings for an interface that has one of these names and one of these addresses. Either may be empty.
     fn add_match(&mut self, names: &str, macs: &str) {
         let macs = Vec::from_iter(macs.split_whitespace().filter_map(|it| it.parse::<Mac>().ok()));
-        if let ([mac], [name]) = (&macs[..], &Vec::from_iter(names.split_whitespace())[..]) {
-            // An alias or a VLAN repeats the address of its NIC.
-            let name = name.split(['.', ':']).next().unwrap_or_default();
-            self.by_mac.insert(*mac, Some(name.into()));
-        }
-        for mac in macs {
-            self.by_mac.entry(mac).or_default();
+        for mac in &macs {
+            let required = self.by_mac.entry(*mac).or_default();
+            if macs.len() == 1 {
+                required.extend(names_in(names));
+            }
         }
         self.add_names(names);
     }
@@ -198,30 +190,53 @@ impl Configuration {
     }
 }
 
-/// The paths and texts of the matching files that were not read before.
-fn read_new(
-    files: &mut impl Files,
-    pattern: &str,
-    seen: &mut BTreeSet<String>,
-) -> Result<Vec<(String, String)>> {
-    let mut read = Vec::new();
-    for path in files.find(pattern)? {
-        if seen.insert(path.clone()) {
-            check_count(seen.len())?;
-            if let Some(text) = files.read(&path)? {
-                read.push((path, text));
-            }
-        }
-    }
-    Ok(read)
+/// Reads each of the guest's files once, within the limits.
+struct Reader<'a> {
+    files: &'a mut dyn Files,
+    seen: BTreeSet<String>,
+    searches: usize,
+    bytes: usize,
 }
 
-fn check_count(files: usize) -> Result<()> {
-    if files > FILES_MAX {
-        let text = format!("the guest's network settings have more than {FILES_MAX} files");
-        return Err(Status::failed_precondition(text).into());
+impl Reader<'_> {
+    /// The paths and texts of the matching files that were not read before.
+    fn read_new(&mut self, pattern: &str) -> Result<Vec<(String, String)>> {
+        self.searches += 1;
+        self.check_limits()?;
+        let mut read = Vec::new();
+        for path in self.files.find(pattern)? {
+            if self.seen.insert(path.clone())
+                && let Some(text) = self.files.read(&path)?
+            {
+                self.bytes += text.len();
+                read.push((path, text));
+            }
+            self.check_limits()?;
+        }
+        Ok(read)
     }
-    Ok(())
+
+    fn check_limits(&self) -> Result<()> {
+        if self.seen.len().max(self.searches) > FILES_MAX || self.bytes > BYTES_MAX {
+            let mib = BYTES_MAX >> 20;
+            let text =
+                format!("its network settings have more than {FILES_MAX} files or {mib} MiB");
+            return Err(Status::failed_precondition(text).into());
+        }
+        Ok(())
+    }
+}
+
+/// Each word, without the suffix of a VLAN or an alias, as in `eth0.10` or `eth0:1`.
+fn names_in(words: &str) -> Vec<String> {
+    let mut names = Vec::new();
+    for word in words.split_whitespace() {
+        let name = word.split(['.', ':', '=']).next().unwrap_or_default();
+        if !name.is_empty() && !name.starts_with('!') {
+            names.push(name.into());
+        }
+    }
+    names
 }
 
 fn matched_macs(text: &str) -> String {

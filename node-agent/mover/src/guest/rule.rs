@@ -3,6 +3,8 @@
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeSet;
+
 use bellwether_proto::v1;
 use bellwether_types::text::excerpt;
 use bellwether_types::{Mac, NICS_MAX};
@@ -146,18 +148,20 @@ fn choose_names(nics: &[Nic], settings: &Configuration) -> Vec<Option<String>> {
     let mut names = Vec::from_iter(nics.iter().map(|nic| settings.renamed.get(&nic.mac).cloned()));
     for (index, nic) in nics.iter().enumerate() {
         let required = settings.by_mac.get(&nic.mac).into_iter().flatten();
-        assign(&mut names, index, required.filter(|name| is_valid(name)));
+        // The settings of a bridge or a bond can have the address too.
+        assign(&mut names, index, required.filter(|name| is_ethernet(name)));
     }
     for (index, nic) in nics.iter().enumerate() {
         assign(&mut names, index, nic.old_names.iter().filter(|it| settings.names.contains(*it)));
     }
     let is_configured = |name: &str| settings.names.iter().any(|pattern| matches(pattern, name));
     for (index, nic) in nics.iter().enumerate() {
-        if settings.by_mac.contains_key(&nic.mac) {
+        let required = settings.by_mac.get(&nic.mac);
+        if required.is_some_and(BTreeSet::is_empty) {
             continue;
         }
         let ethernets = Vec::from_iter(settings.names.iter().filter(|name| is_ethernet(name)));
-        if nics.len() == 1 && ethernets.len() == 1 {
+        if nics.len() == 1 && ethernets.len() == 1 && required.is_none() {
             assign(&mut names, index, ethernets);
         }
         // A pattern such as `eth*` needs a rule, but not `en*`.

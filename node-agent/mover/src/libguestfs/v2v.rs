@@ -1,6 +1,6 @@
 //! Runs `virt-v2v-in-place` on qcow2 overlays of read-only disks.
 //!
-//! The overlays are unnamed files in memory. So they hold no plaintext on any disk, vanish when the mover is killed, and
+//! The overlays are unnamed files in memory. So they put no plaintext on a disk, vanish when the mover is killed, and
 //! only its cgroup limits their size.
 
 use std::fs::File;
@@ -172,7 +172,7 @@ impl Drop for V2v {
     }
 }
 
-/// libvirt's description of a guest with these disks, in one line. For SATA, `/dev/sda` becomes `/dev/vda` in its files.
+/// The libvirt XML of a guest with these disks, in one line. For SATA, `/dev/sda` becomes `/dev/vda` in its files.
 fn domain(overlays: &[File], is_uefi: bool) -> String {
     let firmware = if is_uefi { "efi" } else { "bios" };
     let mut disks = String::new();
@@ -248,7 +248,7 @@ fn one_line(text: &str) -> String {
 
 fn unusable(why: impl std::fmt::Display) -> Failure {
     Failure(Status::invalid_argument(format!(
-        "this node cannot run virt-v2v-in-place: {why}; install the package virt-v2v, and check that \
+        "this node cannot run virt-v2v-in-place: {why}; install virt-v2v and nbdkit, and check that \
          `libguestfs-test-tool` works for an ordinary user"
     )))
 }

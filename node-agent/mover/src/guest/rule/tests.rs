@@ -30,7 +30,7 @@ fn each_nic_gets_its_likeliest_name_that_is_configured() {
     assert_eq!(renames(&nics, &[(INTERFACES, "auto eth0 ens192 ens224")]), "0=ens192 1=ens224");
     assert_eq!(renames(&nics, &[(INTERFACES, "auto eth1.5")]), "1=eth1");
     assert_eq!(renames(&nics, &[(NETWORKD, "[Match]\nName=eth*")]), "0=eth0 1=eth1");
-    assert_eq!(renames(&nics, &[(IFCFG, "DEVICE=lan\nHWADDR=52:54:00:AA:00:01")]), "1=lan");
+    assert_eq!(renames(&nics, &[(IFCFG, "DEVICE=em7\nHWADDR=52:54:00:AA:00:01")]), "1=em7");
 }
 
 #[test]
@@ -50,6 +50,7 @@ fn no_rule_is_written_where_none_is_needed() {
         &[(NETWORKD, "[Match]\nName=en*")],
         &[(NETWORKD, "[Match]\nMACAddress=52:54:00:aa:00:00"), (INTERFACES, "auto ens9")],
         &[(INTERFACES, "auto ens18")],
+        &[(IFCFG, "DEVICE=br0\nTYPE=Bridge\nHWADDR=52:54:00:aa:00:00")],
         &[(INTERFACES, "auto ens3"), ("/etc/udev/rules.d/70-a.rules", own_rule)],
     ] {
         assert_eq!(renames(&["ens3 eth0"], files), "", "{files:?}");

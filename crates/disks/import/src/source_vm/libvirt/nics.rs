@@ -159,7 +159,7 @@ fn pci_address(device: Element<'_>) -> Option<PciAddress> {
     Some(PciAddress { bus: number("bus")?, slot: number("slot")?, function })
 }
 
-/// The names that systemd derives from the NIC's ACPI index, hotplug slot and PCI path (`systemd.net-naming-scheme(7)`).
+/// The names that systemd derives from the NIC's ACPI index, slot and PCI path (`systemd.net-naming-scheme(7)`).
 fn linux_names(domain: Element<'_>, interface: Element<'_>) -> Vec<String> {
     let mut names = Vec::new();
     if let Some(Ok(index)) = attribute(interface, "acpi", "index").map(str::parse::<u16>) {
