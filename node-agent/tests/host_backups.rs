@@ -34,12 +34,12 @@ async fn lab() -> Lab {
 }
 
 /// A call to `HostBackups`. Dropping it closes both directions of the stream.
-struct Call {
-    outputs: Streaming<v1::MoverOutput>,
+pub struct Call {
+    pub outputs: Streaming<v1::MoverOutput>,
     _inputs: mpsc::Sender<v1::MoverInput>,
 }
 
-async fn start(lab: &Lab, kind: Job) -> Call {
+pub async fn start(lab: &Lab, kind: Job) -> Call {
     let path = lab.dir.path().join("repository").display().to_string();
     let job = v1::MoverJob {
         location: Some(v1::RepositoryLocation { path, ..<_>::default() }),
@@ -54,7 +54,7 @@ async fn start(lab: &Lab, kind: Job) -> Call {
     Call { outputs: outputs.unwrap().into_inner(), _inputs: inputs }
 }
 
-async fn finish(mut call: Call) -> Result<Vec<Output>, Status> {
+pub async fn finish(mut call: Call) -> Result<Vec<Output>, Status> {
     let mut outputs = Vec::new();
     while let Some(output) = call.outputs.message().await? {
         outputs.extend(output.kind);

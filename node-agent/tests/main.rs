@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 mod common;
+mod guest_jobs;
 mod host_backups;
 mod host_files;
 mod host_networks;

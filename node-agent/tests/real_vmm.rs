@@ -23,17 +23,20 @@ fn find(variable: &str, built: PathBuf, remedy: &str) -> PathBuf {
     path
 }
 
-fn parts() -> (PathBuf, PathBuf) {
+pub fn vmm() -> PathBuf {
     let own = std::env::current_exe().expect("a path");
     let target = own.parent().and_then(Path::parent).expect("target/debug/deps");
     let build = "build it with `cargo build -p bellwether-vmm`";
-    let vmm = find("BELLWETHER_VMM", target.join("bellwether-vmm"), build);
+    find("BELLWETHER_VMM", target.join("bellwether-vmm"), build)
+}
+
+fn parts() -> (PathBuf, PathBuf) {
     let guests = Path::new(env!("CARGO_MANIFEST_DIR")).join("../demo/guest/target/release");
     let build = "build it with `cargo build --release` in demo/guest";
     let guest = find("BELLWETHER_TEST_GUEST", guests.join("bellwether-guest"), build);
     let kvm = std::fs::File::options().read(true).write(true).open("/dev/kvm");
     kvm.expect("/dev/kvm is needed, and the right to open it (often the group kvm)");
-    (vmm, guest)
+    (vmm(), guest)
 }
 
 impl Real {

@@ -30,7 +30,7 @@ enum Probe {
 
 const VLAN_FILTERING: &str = "a kernel with VLAN filtering";
 
-static PREREQUISITES: [Prerequisite; 12] = [
+static PREREQUISITES: [Prerequisite; 13] = [
     Prerequisite {
         name: "the right to mount",
         probe: Shell("unshare --mount mount -t tmpfs tmpfs /tmp"),
@@ -67,6 +67,12 @@ static PREREQUISITES: [Prerequisite; 12] = [
     Prerequisite {
         name: "guestfish with libguestfs-xfs",
         probe: Shell("command -v guestfish && test -x /sbin/mkfs.xfs && ls /boot/vmlinuz-*"),
+    },
+    Prerequisite {
+        name: "virt-v2v and mmdebstrap",
+        probe: Shell(
+            "command -v virt-v2v && command -v nbdkit && command -v mmdebstrap && ls /boot/vmlinuz-*",
+        ),
     },
     Prerequisite {
         name: "the package fence-agents",

@@ -17,7 +17,7 @@ use crate::{kvm, qemu};
 /// themselves. Debian has no S3 server, so where micromamba exists, it installs MinIO from conda-forge into
 /// target/minio. Without `minio` there or in PATH, the tests of S3 are skipped.
 ///
-/// `cargo xtask test --full` and `--part slow-clusters` also install guestfish and libguestfs-xfs, which this
+/// The parts `slow-crates` and `slow-clusters` also install guestfish, libguestfs-xfs and virt-v2v, which this
 /// command does not. They depend on QEMU and systemd. Where /boot has no kernel, Debian's is installed with
 /// them (linux-image-amd64). If that fails, the run prints a warning and continues.
 ///
@@ -99,6 +99,8 @@ const GUESTFISH_PACKAGES: [(&str, &[&str]); 2] = [
     ("guestfish", &["guestfish"]),
     ("/usr/lib/x86_64-linux-gnu/guestfs/supermin.d/packages-xfs", &["libguestfs-xfs"]),
 ];
+const VIRT_V2V_PACKAGES: [(&str, &[&str]); 3] =
+    [("virt-v2v", &["virt-v2v"]), ("nbdkit", &["nbdkit"]), ("mmdebstrap", &["mmdebstrap"])];
 const KERNEL: (&str, &[&str]) = ("/boot/vmlinuz", &["linux-image-amd64"]);
 const COMPONENTS: [(&str, &str); 2] = [("cargo-fmt", "rustfmt"), ("cargo-clippy", "clippy")];
 pub const NEXTEST: &str = "cargo-nextest";
@@ -154,6 +156,13 @@ pub fn ensure_guestfish() {
     }
     if let Err(error) = ensure(&packages) {
         eprintln!("warning: cannot install what the tests of guestfish need: {error:#}");
+    }
+}
+
+/// Installs what converts a guest, and what makes one for that, unless that would remove a package.
+pub fn ensure_virt_v2v() {
+    if let Err(error) = ensure(&VIRT_V2V_PACKAGES) {
+        eprintln!("warning: cannot install what the test of virt-v2v needs: {error:#}");
     }
 }
 

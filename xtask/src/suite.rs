@@ -147,8 +147,11 @@ fn install(scope: Scope) -> Result<()> {
     if scope == Scope::ManagedCeph {
         setup::ensure(&web::CEPH)?;
     }
-    if scope == Scope::SlowClusters {
+    if matches!(scope, Scope::SlowCrates | Scope::SlowClusters) {
         setup::ensure_guestfish();
+    }
+    if scope == Scope::SlowCrates {
+        setup::ensure_virt_v2v();
     }
     if scope.needs_browser() {
         web::ensure_browser()?;

@@ -68,6 +68,7 @@ mod security;
 mod setup;
 mod shutdown;
 mod smbios_uuid;
+mod source_vm_guests;
 mod source_vms;
 mod stalled_console;
 mod standby;
