@@ -26,7 +26,7 @@ const NOTE_CHARS_MAX: usize = 600;
 pub fn plan(request: &Request, findings: &Findings, reply: &mut v1::VmImportPlan) {
     if request.source.convert && !findings.has_virt_v2v {
         reply.blockers.push(format!(
-            "a conversion needs virt-v2v-in-place; install the package virt-v2v on node {}, or go without",
+            "a conversion needs virt-v2v-in-place; install virt-v2v and nbdkit on node {}, or go without",
             findings.node.name
         ));
     } else if request.source.convert {
