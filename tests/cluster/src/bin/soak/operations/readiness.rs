@@ -1,6 +1,7 @@
 //! Checks that `bell protection` tells the truth: what it calls ready works, and what is broken is not ready.
 
 use anyhow::{Context, Result, ensure};
+use bellwether_cluster_tests::backup::files_below;
 use bellwether_cluster_tests::wait_for;
 use serde_json::Value;
 
@@ -114,6 +115,13 @@ pub async fn delete_probe(soak: &mut Soak, site: usize) -> Result<()> {
         soak.command(site, &format!("vm stop {PROBE} --yes")).await?;
     }
     soak.command(site, &format!("vm delete {PROBE} --delete-disks --yes")).await?;
+    // The leader removes the files later. A recovery before that would adopt them as disks.
+    let (root, prefix) = (soak.pair.cluster(site).root(), format!("disks/{PROBE}-"));
+    wait_for("the probe's files to be removed", soak.timeout, async || {
+        let is_left = files_below(root).iter().any(|it| it.to_string_lossy().contains(&prefix));
+        Ok(if is_left { None } else { Some(()) })
+    })
+    .await?;
     soak.verify(site, Scope::Site).await
 }
 
