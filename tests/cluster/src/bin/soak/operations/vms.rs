@@ -310,16 +310,18 @@ async fn import_source_vm(soak: &mut Soak) -> Result<()> {
         vm.nics.push(Nic::new(Some(mac)));
     }
     fs::write(directory.join("100.conf"), config)?;
-    let mut line = format!("vm import {} --yes --machine virt-1", directory.display());
+    let line = format!("vm import {} --yes --machine virt-1", directory.display());
     if soak.rng.one_in(2) {
         fs::write(&disk, soak.random_disk())?;
         soak.command(site, &format!("{line} --warm")).await?;
         fs::write(&disk, &data)?;
-        line = format!("vm cutover {name} --yes");
+        // After a fault the soak waits for all tasks to end, which that of a warm copy never does by itself.
+        let cutover = soak.step(site, format!("vm cutover {name} --yes")).uninterrupted();
+        cutover.changes(|model| model.add(vm)).await?;
     } else {
-        line = format!("{line} {}", soak.rng.option("--adopt", 2));
+        let line = format!("{line} {}", soak.rng.option("--adopt", 2));
+        soak.step(site, line).changes(|model| model.add(vm)).await?;
     }
-    soak.step(site, line).changes(|model| model.add(vm)).await?;
     fs::remove_dir_all(directory)?;
     let boot = format!("vm set {name} {}", soak.kernel(site));
     soak.step(site, boot).changes_nothing().await
