@@ -14,6 +14,7 @@ use rustls_pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpStream, ToSocketAddrs};
 use tokio::sync::watch;
+use tokio::time::Instant;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tonic::transport::{Channel, Endpoint};
@@ -34,6 +35,10 @@ pub const CONNECTION_WINDOW_BYTES: u32 = 1 << 30;
 /// The HTTP/2 flow-control window of one stream between sites. A link of 1 Gbit/s with a round trip of 50 ms has 6 MiB
 /// in flight. The window is over twice that, because HTTP/2 reopens it only when half of it is used.
 pub const SITE_STREAM_WINDOW_BYTES: u32 = 16 << 20;
+
+/// An attempt to connect that ends this long after its timeout has been suspended. Both together are shorter than
+/// `ServeLimits::handshake_timeout`.
+const SUSPENDED_AFTER: Duration = Duration::from_millis(100);
 
 /// The timeouts that decide how soon a channel notices that its peer is gone.
 #[derive(Clone, Copy, Debug)]
@@ -83,7 +88,8 @@ pub fn connect_channel_with(
     let tls = tls.into();
     let timeout = times.connect_timeout;
     let connector = service_fn(move |_uri| {
-        connect_within(timeout, connect(addr, tls.current(), server, Cutoff::default()))
+        let tls = tls.clone();
+        connect_within(timeout, move || connect(addr, tls.current(), server, Cutoff::default()))
     });
     endpoint(times).connect_with_connector_lazy(connector)
 }
@@ -96,11 +102,12 @@ pub fn connect_site(
     open: watch::Receiver<()>,
 ) -> Channel {
     let connector = service_fn(move |_uri| {
-        let mut open = open.clone();
-        let cutoff = Cutoff::after(async move { while open.changed().await.is_ok() {} });
-        let server = ServerIdentity::AnyController;
-        let connecting = connect(address.clone(), Arc::clone(&tls), server, cutoff);
-        connect_within(times.connect_timeout, connecting)
+        let (address, tls, open) = (address.clone(), Arc::clone(&tls), open.clone());
+        connect_within(times.connect_timeout, move || {
+            let mut open = open.clone();
+            let cutoff = Cutoff::after(async move { while open.changed().await.is_ok() {} });
+            connect(address.clone(), Arc::clone(&tls), ServerIdentity::AnyController, cutoff)
+        })
     });
     endpoint(times)
         .initial_stream_window_size(SITE_STREAM_WINDOW_BYTES)
@@ -119,11 +126,21 @@ fn endpoint(times: ChannelTimes) -> Endpoint {
 
 /// Connects with a timeout. tonic's own `connect_timeout` is unsuitable: its error is not a [`tonic::ConnectError`],
 /// so a caller could not tell that nothing was sent.
-async fn connect_within(
+///
+/// If the call that needs a connection is cancelled, tonic suspends the attempt until the next call, which may come days
+/// later. The server has closed that socket by then, so an attempt that ends long after its timeout is repeated.
+async fn connect_within<T, F: Future<Output = io::Result<T>>>(
     timeout: Duration,
-    connecting: impl Future<Output = io::Result<TokioIo<Explained>>>,
-) -> io::Result<TokioIo<Explained>> {
-    tokio::time::timeout(timeout, connecting).await.unwrap_or_else(|_| {
+    attempt: impl Fn() -> F,
+) -> io::Result<T> {
+    let outcome = loop {
+        let began = Instant::now();
+        let outcome = tokio::time::timeout(timeout, attempt()).await;
+        if began.elapsed() < timeout + SUSPENDED_AFTER {
+            break outcome;
+        }
+    };
+    outcome.unwrap_or_else(|_| {
         let reason = format!(
             "no connection within {} s: the host is down or unresponsive, or a firewall drops the packets",
             timeout.as_secs_f64()
@@ -289,4 +306,33 @@ fn explain(error: &rustls::Error) -> String {
         other => return other.to_string(),
     };
     text.to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::future::pending;
+    use std::pin::pin;
+
+    use tokio::time::{advance, sleep, timeout};
+
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    #[tokio::test(start_paused = true)]
+    async fn an_attempt_that_was_suspended_is_repeated_and_one_that_timed_out_is_not() {
+        let attempts = Cell::new(0);
+        let mut connecting = pin!(connect_within(2 * SECOND, || async {
+            attempts.set(attempts.get() + 1);
+            sleep(SECOND).await;
+            Ok(attempts.get())
+        }));
+        assert!(timeout(SECOND / 2, &mut connecting).await.is_err());
+        advance(60 * SECOND).await;
+        assert_eq!(connecting.await.unwrap(), 2);
+
+        let silent = connect_within(2 * SECOND, pending::<io::Result<()>>).await;
+        assert_eq!(silent.unwrap_err().kind(), io::ErrorKind::TimedOut);
+    }
 }

@@ -7,14 +7,17 @@ use std::time::Duration;
 use bellwether_pki::{
     AGENT_PORT_ROLES, API_PORT_ROLES, Ca, IdentityFiles, KeyAndCsr, RAFT_PORT_ROLES, Reloadable,
     Role, ServeLimits, ServerIdentity, StayLimits, TlsError, TlsIncoming, certificate_end,
-    client_config, join_client_config, join_server_config, server_config,
+    client_config, connect_channel, join_client_config, join_server_config, server_config,
 };
+use http::Request;
 use rustls::{ClientConfig, HandshakeKind, RootCertStore};
 use rustls_pki_types::ServerName;
 use tokio::io::AsyncReadExt;
-use tokio::net::TcpStream;
+use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
+use tonic::body::Body;
+use tower::ServiceExt;
 
 use crate::common::*;
 
@@ -311,4 +314,26 @@ async fn tls_sessions_are_never_resumed() {
         stream.read_exact(&mut [0; 9]).await.unwrap();
         assert_eq!(stream.get_ref().1.handshake_kind(), Some(HandshakeKind::Full));
     }
+}
+
+#[tokio::test]
+async fn a_call_does_not_inherit_the_handshake_of_one_that_was_cancelled_long_ago() {
+    let ca = new_ca();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let client = client_config(&member(&ca, Role::Agent)).unwrap();
+    let channel = connect_channel(listener.local_addr().unwrap(), client, ANY);
+    let call =
+        || channel.clone().oneshot(Request::post("/test.Who/Who").body(Body::empty()).unwrap());
+    let unanswered = tokio::select! {
+        _ = call() => panic!("nobody has answered"),
+        accepted = listener.accept() => accepted.unwrap(),
+    };
+    drop(unanswered);
+    tokio::time::pause();
+    tokio::time::advance(ServeLimits::default().handshake_timeout).await;
+    tokio::time::resume();
+
+    let server = server_config(&member_at(&ca, Role::Controller, 1), API_PORT_ROLES).unwrap();
+    serve_on(listener, server, ServeLimits::default());
+    call().await.unwrap();
 }

@@ -71,7 +71,14 @@ pub async fn serve_limited(
     tls: impl Into<Reloadable<ServerTls>>,
     limits: ServeLimits,
 ) -> SocketAddr {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    serve_on(TcpListener::bind("127.0.0.1:0").await.unwrap(), tls, limits)
+}
+
+pub fn serve_on(
+    listener: TcpListener,
+    tls: impl Into<Reloadable<ServerTls>>,
+    limits: ServeLimits,
+) -> SocketAddr {
     let addr = listener.local_addr().unwrap();
     let incoming = serve_tls(listener, tls, limits);
     let server = tonic::transport::Server::builder().serve_with_incoming(service_fn(who), incoming);
