@@ -13,7 +13,7 @@ use bellwether_test_support::own_network::run;
 use bellwether_test_support::wait::wait_until;
 use tonic::Status;
 
-use crate::common::Lab;
+use crate::common::{Lab, kill};
 use crate::host_backups::{finish, start};
 use crate::real_vmm::vmm;
 
@@ -64,6 +64,17 @@ async fn apply(lab: &Lab, disks: &[PathBuf]) {
     let disks = disks.iter().map(|disk| file(lab, disk)).collect();
     let job = v1::ApplyJob { changes: Some(file(lab, &changes(lab))), disks };
     finish(start(lab, Job::Apply(job)).await).await.unwrap();
+}
+
+/// The process that has this directory open.
+fn holder_of(directory: &Path) -> u32 {
+    for process in fs::read_dir("/proc").unwrap().flatten() {
+        let mut files = fs::read_dir(process.path().join("fd")).into_iter().flatten().flatten();
+        if files.any(|it| fs::read_link(it.path()).is_ok_and(|path| path == directory)) {
+            return process.file_name().to_str().unwrap().parse().unwrap();
+        }
+    }
+    panic!("no process has {} open", directory.display())
 }
 
 fn contents(disks: &[PathBuf]) -> Vec<Vec<u8>> {
@@ -121,6 +132,16 @@ async fn only_a_whole_conversion_yields_changes_and_none_writes_the_disks() {
 #[tokio::test]
 #[ignore = "needs root and namespaces"]
 async fn a_cancelled_conversion_leaves_no_process_or_file() {
+    an_ended_conversion_leaves_nothing(false).await;
+}
+
+#[tokio::test]
+#[ignore = "needs root and namespaces"]
+async fn a_killed_conversion_leaves_no_process_or_file() {
+    an_ended_conversion_leaves_nothing(true).await;
+}
+
+async fn an_ended_conversion_leaves_nothing(kills: bool) {
     let programs = tempfile::tempdir().unwrap();
     let v2v = StandInV2v::new(programs.path());
     v2v.set(r#"say message "$HOME"; tail -n 0 -f "$0""#);
@@ -138,7 +159,11 @@ async fn a_cancelled_conversion_leaves_no_process_or_file() {
     };
     assert!(home.exists() && v2v.is_running());
     assert!(fs::read_to_string(lab.dir.path().join("agent.log")).unwrap().contains("jail is on"));
-    drop(call);
+    if kills {
+        kill(holder_of(&home));
+    } else {
+        drop(call);
+    }
     wait_until("the conversion to end", || !home.exists() && !v2v.is_running()).await;
     assert!(!changes(&lab).exists());
 }
@@ -146,7 +171,10 @@ async fn a_cancelled_conversion_leaves_no_process_or_file() {
 #[tokio::test]
 #[ignore = "needs guestfish with libguestfs-xfs"]
 async fn a_labelled_rule_is_written_once_and_not_into_a_hibernated_guest() {
-    let lab = lab(None).await;
+    let programs = tempfile::tempdir().unwrap();
+    let v2v = StandInV2v::new(programs.path());
+    v2v.set(StandInV2v::SUCCEED);
+    let lab = lab(Some(v2v.search_path())).await;
     let disks = ["root", "swap"].map(|name| lab.storage().join(name));
     write_linux(&disks[0], "ens192");
     debugfs(&disks[0], &["-w"], "ea_set /etc/udev security.selinux system_u:object_r:etc_t:s0");
@@ -158,7 +186,22 @@ async fn a_labelled_rule_is_written_once_and_not_into_a_hibernated_guest() {
     let report = notes(&lab, naming(&lab, &disks)).await.unwrap();
     assert!(report.contains("hibernated") && contents(&disks) == before, "{report}");
 
-    swap.write_all_at(b"SWAPSPACE2", 4086).unwrap();
+    let refusal = notes(&lab, conversion(&lab, &disks)).await.unwrap_err();
+    assert!(refusal.message().contains("is hibernated"), "{refusal}");
+
+    swap.write_all_at(&[7; 4096], 0).unwrap();
+    let put = |path: &str, text: &str| {
+        let file = lab.dir.path().join("file");
+        fs::write(&file, text).unwrap();
+        debugfs(&disks[0], &["-w"], &format!("rm {path}"));
+        debugfs(&disks[0], &["-w"], &format!("write {} {path}", file.display()));
+    };
+    put("/etc/fstab", "/dev/vda / ext4 defaults 0 1\n/dev/mapper/s none swap sw 0 0\n");
+    put("/etc/crypttab", "s /dev/vdb none plain\n");
+    let report = notes(&lab, naming(&lab, &disks)).await.unwrap();
+    assert!(report.contains("swap is encrypted"), "{report}");
+
+    put("/etc/crypttab", "s /dev/vdb /dev/urandom swap\n");
     let report = notes(&lab, naming(&lab, &disks)).await.unwrap();
     assert!(
         report.starts_with("wrote") && report.ends_with(&format!("{MAC} is `ens192`")),

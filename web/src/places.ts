@@ -182,6 +182,7 @@ export const PLACES: Record<string, string | null> = {
   'vm checkpoint restore --stop': 'VMs › {the VM} › Checkpoints › $ › Revert',
   'vm console': 'VMs › {the VM} › Console',
   'vm create': 'VMs › Create VM',
+  'vm cutover': 'VMs › Warm imports › Cut over',
   'vm cutover --list': 'VMs › Warm imports',
   'vm delete --delete-disks': 'VMs › {the VM} › More › Delete › Also delete',
   'vm discard': 'VMs › {the VM} › More › Discard state',

@@ -160,7 +160,7 @@ pub struct DescriptionArgs {
 ///
 /// All VMs are planned first, and nothing is changed if one is blocked. They are then cut over one
 /// after the other; a failure does not stop the rest, but Ctrl-C does. A cutover that fails keeps
-/// the copy, so you can repeat it. To discard a copy, give its task to `bell task cancel`.
+/// the copy, so you can repeat it. --discard deletes it.
 ///
 /// The changes come from QEMU's dirty bitmap or Hyper-V's differencing disk. Without those, every
 /// block is compared, which takes as long as reading the disk. --dry-run shows which applies.
@@ -190,6 +190,9 @@ pub struct CutoverArgs {
     /// List the warm imports, or the selected ones
     #[arg(long, conflicts_with_all = ["test", "convert"], conflicts_with_all = CUTOVER_ONLY)]
     pub list: bool,
+    /// Delete the copies, and remove their dirty bitmaps from the sources that this host runs
+    #[arg(long, conflicts_with_all = ["list", "test", "convert"], conflicts_with_all = CUTOVER_ONLY)]
+    pub discard: bool,
     /// Show how the changes would be found and what blocks each VM, and change nothing
     #[arg(long)]
     pub dry_run: bool,
@@ -214,14 +217,14 @@ pub struct CutoverArgs {
     /// Look for the disks below this directory, in place of the directories of the import; can be given 15 times
     #[arg(long, value_name = "DIR")]
     pub disk_dir: Vec<PathBuf>,
-    /// Do not ask whether the sources are off where nothing shows that
+    /// Do not ask whether the sources are off where nothing shows that, or before --discard
     #[arg(short, long)]
     pub yes: bool,
     #[command(flatten)]
     pub test: WarmTestArgs,
 }
 
-/// The options that neither `--list` nor `--test` takes.
+/// The options that `--list`, `--test` and `--discard` do not take.
 const CUTOVER_ONLY: [&str; 7] =
     ["dry_run", "no_convert", "map_network", "start", "compare", "description", "disk_dir"];
 

@@ -222,6 +222,17 @@ fn an_upload_is_not_completed_if_an_earlier_disk_has_changed() {
 }
 
 #[test]
+fn the_task_of_a_complete_upload_is_cancelled_if_the_source_changes() {
+    let (lab, state) = mock::serve();
+    let file = describe(&lab, "vms/web.xml", "web", &["root.raw"]);
+    let root = lab.file("vms/root.raw", [1; 512]);
+    state.lock().plans.insert("web".into(), plan("upload"));
+    state.lock().after_upload = Some(Box::new(move || std::fs::write(root, [3; 1024]).unwrap()));
+    expect(&lab.bell(&format!("vm import {file}")), 1, "root.raw` has changed");
+    assert_eq!(state.lock().cancelled, [7]);
+}
+
+#[test]
 fn disks_that_no_node_has_are_uploaded_one_after_the_other() {
     let (lab, state) = mock::serve();
     let file = describe(&lab, "vms/web.xml", "web", &["root.raw", "data.raw"]);

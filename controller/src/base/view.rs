@@ -315,6 +315,11 @@ fn cluster_task(state: &State, task: &ClusterTask) -> v1::Task {
     // If the VM has moved to another pool, the users of the task's pool must not learn the VM's current name.
     let is_seen = |vm: &&Vm| task.pool.is_empty() || task.pool == vm.profile.pool;
     let vm = only_vm.and_then(|id| state.vms.get(&id)).filter(is_seen);
+    let warm_copy = match &task.work {
+        Some(work) if work.awaits_cutover() => "waiting",
+        Some(work) if work.is_warm_import() => "copying",
+        _ => "",
+    };
     v1::Task {
         id: task.id.0,
         vm_id: only_vm.map(|id| id.to_string()).unwrap_or_default(),
@@ -330,6 +335,7 @@ fn cluster_task(state: &State, task: &ClusterTask) -> v1::Task {
         ended_at_ms: task.ended_at,
         requested_by: task.by.clone(),
         warning: work_warning(task).unwrap_or_default(),
+        warm_copy: warm_copy.into(),
         log: task_log(state.version, &task.log),
         ..Default::default()
     }
@@ -394,6 +400,7 @@ pub fn task(state: &State, task: &Task) -> v1::Task {
         results: task.results.clone(),
         warning: if outcome == "done" { task.warning.clone() } else { String::new() },
         wait_reason: wait_reason(state, task).unwrap_or_default(),
+        warm_copy: String::new(),
         measures: measures(task),
         fence_proof: task.proof.as_ref().map(|proof| proof.kind().into()).unwrap_or_default(),
         log: task_log(state.version, &task.log),

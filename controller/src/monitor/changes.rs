@@ -17,7 +17,6 @@ use crate::base::rpc::BoxStream;
 use crate::base::view;
 use crate::scope::{self, Scope};
 use crate::tasks::service;
-use crate::transfer::source_vm::awaits_cutover;
 
 const INTERVAL: Duration = Duration::from_millis(500);
 const SILENCE_MAX: Duration = Duration::from_secs(5);
@@ -85,7 +84,7 @@ impl Watcher {
         let events = self.events(&state);
         self.after = Some(state.next_event.saturating_sub(1));
         self.sent = Some((revision, Instant::now()));
-        let waiting = state.running_work().filter(|work| awaits_cutover(work)).count();
+        let waiting = state.running_work().filter(|work| work.awaits_cutover()).count();
         self.has_running = tasks_running > waiting as u64;
         v1::ClusterChange {
             revision: format!("{revision:016x}"),
@@ -122,7 +121,7 @@ impl Watcher {
         let mut shown: Vec<AnyTask<'_>> = state.all_tasks().filter(sees).collect();
         let running = shown.iter().filter(|task| !task.has_ended()).count();
         let waits = |task: &AnyTask<'_>| match task {
-            AnyTask::Cluster(task) => task.work.as_ref().is_some_and(awaits_cutover),
+            AnyTask::Cluster(task) => task.work.as_ref().is_some_and(|it| it.awaits_cutover()),
             AnyTask::Vm(_) => false,
         };
         shown.sort_by_key(|task| (waits(task) || task.has_ended(), std::cmp::Reverse(task.id())));

@@ -180,7 +180,7 @@ fn find_upload(
 ) -> Result<Option<(Arc<Task>, v1::UploadHeader)>, Error> {
     let header = |work: &Work| {
         // The upload of a cutover has the same name as that of its warm copy.
-        if work.operation != Operation::Upload || source_vm::awaits_cutover(work) {
+        if work.operation != Operation::Upload || work.awaits_cutover() {
             return None;
         }
         let request = work.request.as_ref()?;

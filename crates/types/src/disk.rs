@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::vm;
 pub use crate::vm::disk::{
     BURST_MS, Discard, DiskCache, DiskErrorPolicy, DiskFormat, DiskLimits, SERIAL_LEN_MAX,
-    raw_disk_argument,
+    is_serial, raw_disk_argument,
 };
 
 /// The first release's form of [`vm::DiskOptions`], which has no bus.

@@ -45,6 +45,7 @@ use tonic::Status;
 pub use self::backup::{is_unchanged, original_path};
 pub use self::failure::volume_status;
 use self::failure::{Result, cancelled};
+pub use self::libguestfs::remove_abandoned_homes;
 use self::link::{Inputs, Link, Meter, on_thread};
 pub use self::settings::{Settings, choose_proxy};
 

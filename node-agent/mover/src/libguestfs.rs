@@ -6,6 +6,7 @@
 mod guestfish;
 mod v2v;
 
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
@@ -16,6 +17,7 @@ use std::{env, fs, io};
 
 use bellwether_nbd::Exports;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::fs::{FlockOperation, Mode, OFlags, flock};
 use rustix::net::{Shutdown, shutdown};
 use rustix::process::geteuid;
 use tempfile::TempDir;
@@ -27,6 +29,9 @@ use crate::failure::{Result, no_thread};
 /// The user that replaces root. No jailed process has this uid, and libguestfs caches its appliance under it.
 const UID: u32 = 0x7000_0000;
 const SOCKET: &str = "disks";
+/// In memory, because the appliance replays journals into a plaintext overlay here.
+const HOMES: &str = "/dev/shm";
+const HOME_PREFIX: &str = "bellwether-files-";
 /// The appliance's kernel hangs on this paravirtual KVM, so there it runs under emulation.
 const PVM_MODULE: &str = "/sys/module/kvm_pvm";
 /// The variables that a program inherits. The rest of the environment may hold credentials.
@@ -46,9 +51,12 @@ pub fn installed() -> &'static Installed {
     INSTALLED.get_or_init(|| {
         let path = Vec::from_iter(env::split_paths(&env::var_os("PATH").unwrap_or_default()));
         let with_libexec = [&path[..], &["/usr/libexec".into()]].concat();
+        let with_sbin = [&path[..], &["/usr/sbin".into()]].concat();
         Installed {
             guestfish: find_program(&path, "guestfish"),
-            virt_v2v: find_program(&with_libexec, "virt-v2v-in-place"),
+            // It reads its disks through nbdkit, which its package only recommends.
+            virt_v2v: find_program(&with_sbin, "nbdkit")
+                .and(find_program(&with_libexec, "virt-v2v-in-place")),
         }
     })
 }
@@ -57,26 +65,52 @@ fn find_program(directories: &[PathBuf], name: &str) -> Option<PathBuf> {
     directories.iter().map(|it| it.join(name)).find(|it| it.is_absolute() && it.is_file())
 }
 
+/// Removes the directories of movers that were killed, and whose shells have died with them.
+pub fn remove_abandoned_homes() {
+    let owner = if geteuid().is_root() { UID } else { geteuid().as_raw() };
+    for entry in fs::read_dir(HOMES).into_iter().flatten().flatten() {
+        let path = entry.path();
+        let is_home = entry.file_name().to_string_lossy().starts_with(HOME_PREFIX)
+            && entry.metadata().is_ok_and(|it| it.is_dir() && it.uid() == owner);
+        // A new home is empty until it is locked.
+        if is_home
+            && fs::read_dir(&path).is_ok_and(|mut it| it.next().is_some())
+            && let Ok(_lock) = lock(&path)
+        {
+            let _else_after_the_next_mover = fs::remove_dir_all(&path);
+        }
+    }
+}
+
+/// Locks a directory until the returned descriptor is closed.
+fn lock(directory: &Path) -> io::Result<OwnedFd> {
+    let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let opened = rustix::fs::open(directory, flags, Mode::empty())?;
+    flock(&opened, FlockOperation::NonBlockingLockExclusive)?;
+    Ok(opened)
+}
+
 /// The private directory of one program, with the socket of its disks.
 struct Home {
     directory: TempDir,
+    _lock: OwnedFd,
     listener: Arc<UnixListener>,
 }
 
 impl Home {
     fn new() -> io::Result<Self> {
-        // In memory, because the appliance replays journals into a plaintext overlay here.
         let directory = tempfile::Builder::new()
-            .prefix("bellwether-files-")
+            .prefix(HOME_PREFIX)
             .permissions(fs::Permissions::from_mode(0o700))
-            .tempdir_in("/dev/shm")?;
+            .tempdir_in(HOMES)?;
+        let _lock = lock(directory.path())?;
         let socket = directory.path().join(SOCKET);
         let listener = Arc::new(UnixListener::bind(&socket)?);
         if geteuid().is_root() {
             chown(&socket, Some(UID), Some(UID))?;
             chown(directory.path(), Some(UID), Some(UID))?;
         }
-        Ok(Self { directory, listener })
+        Ok(Self { directory, _lock, listener })
     }
 
     fn socket(&self) -> PathBuf {

@@ -181,6 +181,7 @@ impl Settings {
             Guestfish::start_before_jail();
         }
         if self.converts_guest {
+            Guestfish::start_before_jail();
             V2v::start_before_jail();
         }
         if self.converts || self.names_nics || self.converts_guest {

@@ -95,6 +95,8 @@ fn examine_disks(
         report.changes = disks.changes(work, update)?.into_iter().map(|it| it.report).collect();
     } else if source.warm {
         report.marks = disks.marks();
+    } else if source.adopt {
+        disks.check_no_overlays()?;
     }
     vm.warnings.extend(disks.warnings());
     Ok(report)

@@ -3,7 +3,7 @@
 use std::io;
 use std::time::Duration;
 
-use bellwether_mover::{is_unchanged, keys, original_path, pipe, process};
+use bellwether_mover::{is_unchanged, keys, original_path, pipe, process, remove_abandoned_homes};
 use bellwether_proto::v1::{self, mover_input, mover_job, mover_output, replica_frame};
 use bellwether_types::DISKS_MAX;
 use tokio::io::AsyncWriteExt;
@@ -93,6 +93,7 @@ impl Mover {
         {
             tracing::warn!(%error, "cannot kill a data mover");
         }
+        let _else_after_the_next_mover = tokio::task::spawn_blocking(remove_abandoned_homes).await;
     }
 }
 

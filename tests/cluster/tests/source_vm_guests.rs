@@ -75,6 +75,14 @@ async fn a_conversion_is_applied_only_if_it_succeeds() -> Result<()> {
     site.refused(&import, "no root device was found").await?;
     leaves_only(&site, &v2v, 0).await?;
 
+    site.bell(&format!("{import} --warm")).await?;
+    site.refused("vm cutover web --yes", "no root device was found").await?;
+    site.bell("vm cutover web --yes --no-convert").await?;
+    let disk = disk_of(&site, "web").await?;
+    ensure!(fs::read(&disk.path)? == expected && disk.bus == "sata", "{disk:?}");
+    site.bell("vm delete web --delete-disks --yes").await?;
+    leaves_only(&site, &v2v, 0).await?;
+
     v2v.set(r#"tail -n 0 -f "$0""#);
     let running = site.spawn(&import);
     wait_for("the conversion to begin", SOON, async || Ok(v2v.is_running().then_some(()))).await?;

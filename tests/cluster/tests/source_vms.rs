@@ -162,6 +162,11 @@ async fn an_adoption_never_loses_the_only_copy() -> Result<()> {
     site.create_with("owner", std::slice::from_ref(&flat)).await?;
     site.refused(&adopt, "vm owner").await?;
     site.bell("vm delete owner --yes").await?;
+    let (mut create, overlay) = (Command::new("qemu-img"), directory.join("overlay"));
+    create.args(["create", "-q", "-f", "qcow2", "-F", "vmdk", "-b", "db.vmdk"]).arg(&overlay);
+    ensure!(create.status()?.success());
+    site.refused(&adopt, "older than the snapshot").await?;
+    fs::remove_file(overlay)?;
 
     let hold = site.cluster.failpoints()?.hold("import.adopted")?;
     let running = reach(&hold, site.spawn(&adopt)).await?;

@@ -81,7 +81,8 @@ async fn a_hyperv_vm_is_cut_over_from_its_checkpoint_under_any_leader() -> Resul
     site.refused(&import, "running").await?;
     through_kills(&mut site, &format!("{import} --warm"), false).await?;
     ensure!(site.bell("vm list").await? == json!([]));
-    site.refused("vm create sql --no-nic --memory 64M --disk size=1M", "busy with task").await?;
+    site.refused("vm create sql --no-nic --memory 64M --disk size=1M", "bell vm cutover").await?;
+    ensure!(site.bell("task list").await?[0]["warm_copy"] == "waiting");
     site.refused("vm cutover sql --yes", "running").await?;
 
     // A cutover is cancelled after it has written, and the source is then reverted to its checkpoint.
@@ -241,7 +242,7 @@ async fn a_test_boot_leaves_the_copy_unchanged_and_a_cancellation_deletes_it() -
     ensure!(site.bell("vm list").await? == json!([]));
     leaves_only(&site, 2).await?;
 
-    site.bell(&format!("task cancel {}", listed[0]["task"])).await?;
+    site.bell("vm cutover mute --discard --yes").await?;
     leaves_only(&site, 1).await?;
     site.refused("vm cutover mute --yes", "no warm import").await?;
     ensure!(methods(&site, "web").await? == "unchanged");
@@ -252,5 +253,45 @@ async fn a_test_boot_leaves_the_copy_unchanged_and_a_cancellation_deletes_it() -
     ensure!(site.bell("vm show web").await?["state"] == "running");
     has_contents(&site, "web", &[&image]).await?;
     becomes_idle(&site).await?;
+    site.cluster.finish()
+}
+
+/// A Proxmox VM `web` that is off. Returns the command that imports it warm.
+fn stopped_source(site: &Site, more: &str) -> Result<String> {
+    let directory = site.cluster.root().join("pve");
+    fs::create_dir_all(&directory)?;
+    fs::write(directory.join("vm-100-disk-0.raw"), contents(0))?;
+    let config =
+        format!("name: web\nmemory: 64\nostype: l26\nvirtio0: local:100/vm-100-disk-0.raw\n{more}");
+    fs::write(directory.join("100.conf"), config)?;
+    Ok(format!("vm import {} --warm", directory.display()))
+}
+
+#[tokio::test]
+async fn a_cutover_that_a_new_leader_resumes_late_starts_no_vm() -> Result<()> {
+    let options = Options { wall_clocks: true, ..Options::patient(1) };
+    let mut site = Site::without_repository(options).await?;
+    site.bell(&stopped_source(&site, "")?).await?;
+    let hold = site.cluster.failpoints()?.hold("cutover.updated")?;
+    let running = reach(&hold, site.spawn("vm cutover web --yes --start")).await?;
+    let leader = site.cluster.leader().await?;
+    site.cluster.node(leader).kill_controller();
+    site.cluster.node(leader).set_clock(3_600)?;
+    drop(hold);
+    site.cluster.ensure_running()?;
+    let answer = running.answer().await?;
+    ensure!(answer.code == 1 && answer.err.contains("created, but not started"), "{answer:?}");
+    ensure!(site.bell("vm show web").await?["state"] == "stopped");
+    site.cluster.finish()
+}
+
+#[tokio::test]
+async fn a_cutover_maps_a_nic_that_was_added_after_the_copy() -> Result<()> {
+    let site = Site::without_repository(Options::patient(1)).await?;
+    site.bell(&stopped_source(&site, "")?).await?;
+    stopped_source(&site, "net0: virtio=BC:24:11:00:00:01,bridge=vmbr7\n")?;
+    site.refused("vm cutover web --yes", "vmbr7").await?;
+    // No node has this bridge, which shows that the plan has taken the mapping.
+    site.refused("vm cutover web --yes --map-network vmbr7=bridge:absent0", "absent0").await?;
     site.cluster.finish()
 }

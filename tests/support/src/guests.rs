@@ -45,6 +45,8 @@ impl StandInV2v {
     /// Takes an empty directory whose parent every user may enter, because the program has no privileges.
     pub fn new(directory: &Path) -> Self {
         fs::set_permissions(directory, Permissions::from_mode(0o755)).unwrap();
+        // The mover only checks that this exists.
+        fs::write(directory.join("nbdkit"), "").unwrap();
         Self(directory.into())
     }
 

@@ -63,7 +63,7 @@ function Cancel({ task }: { task: Task }) {
   return (
     <Confirm title={`Cancel task ${task.id}?`} action="Cancel task" onSubmit={cancel}>
       <p class="strong">{taskTitle(task)}</p>
-      {task.subject.startsWith('warm import ') && <p>This deletes the copy of the VM's disks.</p>}
+      {task.warm_copy && <p>This deletes the copy of the VM's disks.</p>}
       <p>The task cleans up and ends. If that is not safe at its current step, the request is refused.</p>
     </Confirm>
   );

@@ -59,8 +59,8 @@ export function taskOutcome(task: Task): string {
 }
 
 /** Whether it only holds a warm import's complete copy, which it may do for days. */
-export function isWaiting({ outcome, activity }: Task): boolean {
-  return outcome === 'running' && activity === 'waiting for the cutover';
+export function isWaiting({ warm_copy }: Task): boolean {
+  return warm_copy === 'waiting';
 }
 
 export function taskTitle({ kind, operation, vm_name, subject }: Task): string {

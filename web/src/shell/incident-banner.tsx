@@ -17,16 +17,15 @@ const SHOWN_MAX = 2;
 const dismissed = savedStore('dismissed-incidents', '');
 const stateOf = ({ id, began_ms, level, title }: Incident) => `${id} ${began_ms} ${level} ${title}`;
 
-const WARM_FAILURE = /^(warm import of .*? failed): (.*)/s;
-
 /** Toasts the new events that the user would otherwise miss. */
 function announceEvents(): () => void {
   let newest: number | undefined;
+  const warmImports = new Set<number>();
   return recentTasks.subscribe(() => {
     const events = recentEvents.get();
     const fresh = events.filter((it) => it.seq > (newest ?? Infinity) && !it.incident);
     announceOtherFailovers(fresh);
-    announceWarmFailures(fresh);
+    announceWarmFailures(warmImports);
     newest = events.at(-1)?.seq;
   });
 }
@@ -38,10 +37,12 @@ function announceOtherFailovers(events: ClusterEvent[]): void {
 }
 
 /** No request follows a warm import, which may last for days, and its list has only those that are running. */
-function announceWarmFailures(events: ClusterEvent[]): void {
-  for (const { text } of events) {
-    const [, subject, why] = WARM_FAILURE.exec(text) ?? [];
-    if (subject && why) toastError(new ApiError('task_failed', why), sentence(subject));
+function announceWarmFailures(running: Set<number>): void {
+  for (const { id, warm_copy, outcome, cancelled, subject, error } of recentTasks.get().tasks) {
+    if (warm_copy) running.add(id);
+    else if (running.delete(id) && outcome === 'failed' && !cancelled) {
+      toastError(new ApiError('task_failed', error), sentence(`${subject} failed`));
+    }
   }
 }
 

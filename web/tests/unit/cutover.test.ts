@@ -6,6 +6,7 @@ import {
   bellCommands,
   cutoversOf,
   describeChanges,
+  mappingsOf,
   NO_OPTIONS,
   type WarmImport,
 } from '../../src/views/warm-imports/cutovers';
@@ -58,14 +59,24 @@ void test('each host gets one command for its VMs, with the chosen options', () 
   });
 });
 
+void test('mappings and the choice of drivers reach the command, quoted', () => {
+  const networks = mappingsOf("VM's Net = office\n\nLAN.20=bridge:br0");
+  assert.deepEqual(networks, { "VM's Net": 'office', 'LAN.20': 'bridge:br0' });
+  assert.deepEqual(
+    [...bellCommands([copy('a')], { ...NO_OPTIONS, networks, drivers: 'no-convert' }).values()],
+    [String.raw`bell vm cutover a --no-convert --map-network='VM'\''s Net=office' --map-network='LAN.20=bridge:br0'`],
+  );
+  for (const wrong of ['office', 'a=', '=b']) assert.throws(() => mappingsOf(wrong), { field: 'networks' });
+});
+
 void test('a comparison says why it is needed', () => {
   const changes = { method: 'compare', bytes: 1 << 20, why: 'its dirty bitmap is lost' } as const;
   assert.equal(describeChanges(changes), '1 MiB to compare, because its dirty bitmap is lost');
 });
 
 void test('a task that holds a complete copy is waiting, until it ends', () => {
-  const task = { outcome: 'running', activity: 'waiting for the cutover' } as Task;
+  const task = { outcome: 'running', warm_copy: 'waiting' } as Task;
   assert.equal(taskOutcome(task), 'waiting');
-  assert.equal(taskOutcome({ ...task, activity: 'copying' }), 'running');
-  assert.equal(taskOutcome({ ...task, outcome: 'done' }), 'done');
+  assert.equal(taskOutcome({ ...task, warm_copy: 'copying' }), 'running');
+  assert.equal(taskOutcome({ ...task, outcome: 'done', warm_copy: '' }), 'done');
 });

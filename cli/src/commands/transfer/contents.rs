@@ -1,6 +1,7 @@
 //! The data of an upload.
 
 use std::ops::ControlFlow;
+use std::sync::Arc;
 
 use bellwether_import::{Error, Job, Source, Visit, for_each_extent};
 
@@ -22,6 +23,22 @@ pub trait Contents: Send + Sync + 'static {
     ) -> Result<ControlFlow<()>, Error>;
 }
 
+impl<T: Contents> Contents for Arc<T> {
+    fn progress_at(&self, offset: u64) -> u64 {
+        T::progress_at(self, offset)
+    }
+
+    fn read(
+        &self,
+        job: &Job,
+        step: &str,
+        offset: u64,
+        visit: Visit<'_>,
+    ) -> Result<ControlFlow<()>, Error> {
+        T::read(self, job, step, offset, visit)
+    }
+}
+
 impl Contents for Source {
     fn progress_at(&self, offset: u64) -> u64 {
         offset
@@ -36,6 +53,28 @@ impl Contents for Source {
     ) -> Result<ControlFlow<()>, Error> {
         for_each_extent(job, step, self, visit)
     }
+}
+
+/// Reads disks of these sizes as if they followed each other, but none that ends before `offset`. `read_disk` takes a
+/// disk's index, and the part of `offset` that lies within it.
+pub fn read_in_turn(
+    sizes: &[u64],
+    offset: u64,
+    visit: Visit<'_>,
+    read_disk: impl Fn(usize, u64, Visit<'_>) -> Result<ControlFlow<()>, Error>,
+) -> Result<ControlFlow<()>, Error> {
+    let mut start: u64 = 0;
+    for (index, bytes) in sizes.iter().enumerate() {
+        let end = start.saturating_add(*bytes);
+        let from = offset.saturating_sub(start);
+        if end > offset
+            && read_disk(index, from, &mut |at, data| visit(start + at, data))?.is_break()
+        {
+            return Ok(ControlFlow::Break(()));
+        }
+        start = end;
+    }
+    Ok(ControlFlow::Continue(()))
 }
 
 /// Cuts off the part of `data` that lies before `offset`. `at` is the position of `data`. Returns the rest with its

@@ -16,9 +16,9 @@ use bellwether_input::has_extension;
 use bellwether_proto::v1;
 use prost::Message;
 use tokio::sync::mpsc;
-use tokio::time::timeout;
-use tokio_stream::StreamExt;
+use tokio::time::{Instant, interval_at, timeout};
 use tokio_stream::wrappers::ReceiverStream;
+use tokio_stream::{Stream, StreamExt};
 use tonic::{Code, Response, Status};
 
 use super::contents::{Contents, trim};
@@ -33,6 +33,8 @@ use crate::watch::{Rpc, Watcher};
 
 /// How many frames, of at most 1 MiB, are read ahead of the network.
 const FRAMES_AHEAD: usize = 4;
+/// The cluster gives a request up after ten minutes without a frame.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a cancelled command looks for the task of its upload.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 const REPEAT: &str = "repeat the command within an hour to continue the upload of a local file; otherwise cancel \
@@ -394,9 +396,10 @@ async fn attempt(
         // Read the first frame before sending the request: skipping to the offset may take longer than the cluster lets
         // a request be idle.
         let data = if first.offset > 0 { receiver.recv().await } else { None };
+        let rest = with_keep_alives(&first, data.as_ref(), receiver);
         let first =
             std::iter::once(v1::UploadFrame { header: Some(first), data: None }).chain(data);
-        client.upload(tokio_stream::iter(first).chain(ReceiverStream::new(receiver))).await
+        client.upload(tokio_stream::iter(first).chain(rest)).await
     });
     let raw = Arc::clone(raw);
     let done_bytes = raw.progress_at(header.offset);
@@ -416,6 +419,24 @@ async fn attempt(
         })?,
     };
     reply.map(Response::into_inner).map_err(Stop::Remote)
+}
+
+/// The frames that follow `sent`, with an empty one whenever the source is slow, as while `qemu-img` converts it.
+fn with_keep_alives(
+    header: &v1::UploadHeader,
+    sent: Option<&v1::UploadFrame>,
+    frames: mpsc::Receiver<v1::UploadFrame>,
+) -> impl Stream<Item = v1::UploadFrame> + use<> {
+    let end_of =
+        |frame: &v1::UploadFrame| frame.data.as_ref().map(|it| it.offset + it.data.len() as u64);
+    let (mut offset, total_bytes) = (sent.and_then(end_of).unwrap_or(header.offset), header.bytes);
+    let ticks = interval_at(Instant::now() + KEEP_ALIVE_INTERVAL, KEEP_ALIVE_INTERVAL);
+    ReceiverStream::new(frames).timeout_repeating(ticks).map(move |next| {
+        let empty = v1::DataFrame { offset, total_bytes, ..Default::default() };
+        let frame = next.unwrap_or(v1::UploadFrame { header: None, data: Some(empty) });
+        offset = end_of(&frame).unwrap_or(offset);
+        frame
+    })
 }
 
 /// Sends all data frames. If the RPC ends early, this stops without an error, because the RPC's reply gives the reason.
@@ -511,6 +532,21 @@ mod tests {
             Found::Upload(upload).own(&header).is_some()
         };
         assert!(resumes("k", 9) && !resumes("other", 9) && !resumes("k", 8));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_source_sends_empty_frames_where_its_data_has_ended() {
+        let (sender, receiver) = mpsc::channel(1);
+        let header = v1::UploadHeader { offset: 5, bytes: 99, ..Default::default() };
+        let mut frames = pin!(with_keep_alives(&header, None, receiver));
+        let empty = |offset| v1::DataFrame { offset, total_bytes: 99, ..Default::default() };
+        assert_eq!(frames.next().await.unwrap().data, Some(empty(5)));
+        let data = Some(v1::DataFrame { data: vec![1; 3], ..empty(10) });
+        sender.send(v1::UploadFrame { header: None, data: data.clone() }).await.unwrap();
+        assert_eq!(frames.next().await.unwrap().data, data);
+        assert_eq!(frames.next().await.unwrap().data, Some(empty(13)));
+        drop(sender);
+        assert_eq!(frames.next().await, None);
     }
 
     #[test]

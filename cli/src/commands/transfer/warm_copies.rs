@@ -1,11 +1,8 @@
 //! The warm copies that the cluster holds.
 
-use std::time::Duration;
-
 use bellwether_proto::v1;
-use tokio::time::sleep;
 
-use crate::client::{Cluster, RETRY_INTERVAL, Transfers};
+use crate::client::{Cluster, Transfers};
 use crate::commands::Session;
 use crate::commands::transfer::appliance::task_updates;
 use crate::commands::vm::if_implemented;
@@ -14,9 +11,6 @@ use crate::exit::{Exit, Failure, Subject};
 
 pub const COPYING: &str = "copying";
 pub const READY: &str = "ready";
-/// The step of a task whose copy is complete. It is meant for people, so it only makes `bell` ask sooner.
-const WAITING_STEP: &str = "waiting for the cutover";
-const ASK_INTERVAL: Duration = Duration::from_secs(2);
 
 pub async fn list(cluster: &Cluster) -> Result<Vec<v1::WarmImport>, Failure> {
     let call = async |mut client: Transfers| {
@@ -47,32 +41,8 @@ pub async fn wait_until_copied(
 ) -> Result<(), Failure> {
     let updates = task_updates(session, task);
     let mut follower = Follower::new(session, Some(cluster), what, &Subject::Cluster, updates);
-    follower.is_enough = is_waiting;
-    let copied = async {
-        sleep(ASK_INTERVAL).await;
-        until_copied(cluster, task, ASK_INTERVAL).await
+    follower.is_enough = |update| {
+        update.work.is_some() && update.task.as_ref().is_some_and(|it| it.warm_copy == "waiting")
     };
-    let last: v1::WorkProgress = follower.result_unless(OnInterrupt::Cancel, copied).await?;
-    if !last.done {
-        follower.is_enough = |_| false;
-        let copied = until_copied(cluster, task, RETRY_INTERVAL);
-        let _: v1::WorkProgress = follower.result_unless(OnInterrupt::Cancel, copied).await?;
-    }
-    Ok(())
-}
-
-fn is_waiting(update: &v1::TaskProgress) -> bool {
-    update.work.as_ref().is_some_and(|work| work.step == WAITING_STEP)
-}
-
-/// Completes once the cluster lists the copy as complete. Errors are left to whoever follows the task.
-async fn until_copied(cluster: &Cluster, task: u64, interval: Duration) -> v1::TaskProgress {
-    loop {
-        let imports = list(cluster).await.unwrap_or_default();
-        if imports.iter().any(|it| it.task == task && it.state != COPYING) {
-            let work = v1::WorkProgress { done: true, ..Default::default() };
-            return v1::TaskProgress { work: Some(work), ..Default::default() };
-        }
-        sleep(interval).await;
-    }
+    follower.result::<v1::WorkProgress>(OnInterrupt::Cancel).await.map(drop)
 }

@@ -3,7 +3,6 @@
 //! The progress comes from the request's own stream, or from `AwaitTask` if that stream fails. Work with a task
 //! outlives its stream, so it is cancelled with `CancelTask`. Work without a task is cancelled by dropping the stream.
 
-use std::future::pending;
 use std::pin::Pin;
 use std::time::Duration;
 
@@ -149,16 +148,7 @@ impl<'a> Follower<'a> {
 
     /// The last reply of the request, or the failure of the work.
     pub async fn result<R: Reply>(&mut self, on_interrupt: OnInterrupt) -> Result<R, Failure> {
-        self.result_unless(on_interrupt, pending()).await
-    }
-
-    /// Like [`Self::result`], but stops following if `early` completes, and takes its value as the last update.
-    pub async fn result_unless<R: Reply>(
-        &mut self,
-        on_interrupt: OnInterrupt,
-        early: impl Future<Output = v1::TaskProgress>,
-    ) -> Result<R, Failure> {
-        let last = self.last_unless(on_interrupt, early).await?;
+        let last = self.last(on_interrupt).await?;
         let exit = last.task.as_ref().and_then(exit_if_cancelled);
         result_of(last).map_err(|status| {
             let failure = self.failure(&status);
@@ -168,14 +158,6 @@ impl<'a> Follower<'a> {
 
     /// Shows the progress, and returns the last update, even if the task has failed.
     pub async fn last(&mut self, on_interrupt: OnInterrupt) -> Result<v1::TaskProgress, Failure> {
-        self.last_unless(on_interrupt, pending()).await
-    }
-
-    async fn last_unless(
-        &mut self,
-        on_interrupt: OnInterrupt,
-        early: impl Future<Output = v1::TaskProgress>,
-    ) -> Result<v1::TaskProgress, Failure> {
         let session = self.session;
         let mut interrupt = match on_interrupt {
             OnInterrupt::EndDryRun => Interrupt::without_signals(session),
@@ -185,7 +167,6 @@ impl<'a> Follower<'a> {
             // Read pending updates first, because one of them may carry the task number that a cancellation needs.
             biased;
             last = self.show_progress() => Ok(last),
-            last = early => Ok(Ok(last)),
             exit = interrupt.wait() => Err(exit),
         };
         if followed.is_err() {

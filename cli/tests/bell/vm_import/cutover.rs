@@ -1,6 +1,7 @@
 //! Tests `bell vm cutover`.
 
 use std::process::Command;
+use std::time::{Duration, UNIX_EPOCH};
 
 use bellwether_proto::v1::{DiskChanges, VmImportPlan, WarmTest};
 use serde_json::json;
@@ -57,7 +58,7 @@ fn the_list_shows_the_selected_copies() {
     state.lock().warm[0].last_test = Some(WarmTest { at_ms: 1, error: "no agent".into() });
     let ran = lab.bell("vm cutover --list");
     expect(&ran, 0, "app: its last test has failed: no agent");
-    expect(&ran, 0, "task cancel TASK` discards a copy");
+    expect(&ran, 0, "vm cutover NAME --discard` deletes a copy");
     let row = Vec::from_iter(ran.stdout.lines().nth(3).unwrap().split_whitespace());
     assert_eq!(row, ["web", "ready", "libvirt", "0", "bytes", "wave=2", "-", "-", "102"]);
     assert_eq!(
@@ -156,6 +157,51 @@ fn libvirt_says_whether_the_source_is_off_and_gives_its_present_description() {
     expect(&with_libvirt(&lab, "-", "no", "vm cutover web"), 0, "virsh autostart --disable");
     let request = state.lock().cut_over.remove(0);
     assert!(request.is_off && request.description == now.as_bytes());
+}
+
+#[test]
+fn a_cold_import_notices_a_snapshot_or_a_disk_that_its_dump_lacks() {
+    let (lab, _) = mock::serve();
+    let with_uuid = |file: &str, disks: &[&str]| {
+        let xml = std::fs::read_to_string(describe(&lab, file, "web", disks)).unwrap();
+        xml.replace("<vcpu>", &format!("<uuid>{UUID}</uuid><vcpu>"))
+    };
+    let import = format!("vm import {}", lab.file("web.xml", with_uuid("web.xml", &["web.raw"])));
+    let base = "<backingStore type='file'><source file='/old/web.raw'/></backingStore></disk>";
+    lab.file("now.xml", with_uuid("now.xml", &["top.qcow2"]).replace("</disk>", base));
+    expect(&with_libvirt(&lab, "-", "no", &import), 1, "has got the snapshot `/old/top.qcow2`");
+    lab.file("now.xml", with_uuid("now.xml", &["web.raw", "new.raw"]));
+    expect(&with_libvirt(&lab, "-", "no", &import), 0, "now has `/old/new.raw` as disk vdb");
+}
+
+#[test]
+fn without_libvirt_a_dump_from_before_the_copy_is_refused() {
+    let (lab, state, directory) = waves();
+    state.lock().warm[2].begun_at_ms = 2_000;
+    let dump = std::fs::File::open(format!("{directory}/web.xml")).unwrap();
+    dump.set_modified(UNIX_EPOCH + Duration::from_secs(1)).unwrap();
+    expect(&lab.bell("vm cutover web"), 1, "is older than the copy");
+    dump.set_modified(UNIX_EPOCH + Duration::from_secs(3)).unwrap();
+    expect(&lab.bell("vm cutover web"), 0, "must be a present dump");
+}
+
+#[test]
+fn a_source_that_libvirt_no_longer_knows_to_be_off_is_refused() {
+    let (lab, state) = mock::serve();
+    let directory = lab.base.path().join("vms");
+    for name in ["db", "web"] {
+        let file = describe(&lab, &format!("vms/{name}.xml"), name, &[&format!("{name}.raw")]);
+        let xml = std::fs::read_to_string(&file).unwrap();
+        std::fs::write(file, xml.replace("<vcpu>", &format!("<uuid>{UUID}</uuid><vcpu>"))).unwrap();
+        let unnoticed = VmImportPlan { may_run_unnoticed: true, ..Default::default() };
+        state.lock().plans.insert(name.into(), unnoticed);
+    }
+    std::fs::copy(directory.join("web.xml"), lab.base.path().join("now.xml")).unwrap();
+    let virsh = lab.base.path().join("virsh");
+    state.lock().meanwhile = Some(Box::new(move || std::fs::remove_file(virsh).unwrap()));
+    let ran = with_libvirt(&lab, "-", "no", &format!("vm import {}", directory.display()));
+    expect(&ran, 1, "it was off, but now");
+    assert_eq!(ran.stdout, "db: imported\nweb: not imported\n");
 }
 
 #[test]

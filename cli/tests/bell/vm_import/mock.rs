@@ -34,6 +34,11 @@ pub struct State {
     pub loses_reply: bool,
     /// Runs once, at the next `ImportVm` or at the first data of the next upload.
     pub meanwhile: Option<Box<dyn FnOnce() + Send>>,
+    /// Runs once, when `bell` awaits the task of a complete upload. That task then never ends by itself.
+    pub after_upload: Option<Box<dyn FnOnce() + Send>>,
+    /// The task of the next warm copy fails after its upload.
+    pub fails_after_upload: bool,
+    pub cancelled: Vec<u64>,
     pub warm: Vec<WarmImport>,
     /// The uploaded disks of each VM, one after the other.
     pub disks: BTreeMap<String, Vec<u8>>,
@@ -66,6 +71,8 @@ async fn route(call: Call<State>) -> Reply {
         "CutOverVm" => call.stream(State::cut_over).await,
         "HashWarmDisk" => call.stream(State::hash).await,
         "AwaitTask" => call.stream(State::await_task).await,
+        "CancelTask" => call.unary(State::cancel).await,
+        "WatchTask" => call.stream(State::watch_cancelled).await,
         "GetUpload" => call.unary(State::get_upload).await,
         "Upload" => call.receive(upload).await,
         _ => call.unimplemented(),
@@ -193,15 +200,41 @@ impl State {
 
     /// A warm copy is complete once somebody waits for it, and its task never ends.
     fn await_task(&mut self, request: TaskRequest) -> Result<BoxStream<TaskProgress>, Status> {
+        if let Some(action) = self.after_upload.take() {
+            action();
+            return Ok(Box::pin(tokio_stream::pending()));
+        }
         let mut task = Task { id: request.id, outcome: "done".into(), ..Default::default() };
         let mut work = WorkProgress { done: true, vm_id: "uploaded".into(), ..Default::default() };
+        if std::mem::take(&mut self.fails_after_upload) {
+            self.warm.retain(|import| import.task != request.id);
+            (task.outcome, task.error) = ("failed".into(), "storage fast is full".into());
+            return Ok(Box::pin(replies([TaskProgress {
+                task: Some(task),
+                ..Default::default()
+            }])?));
+        }
         if let Some(import) = self.warm.iter_mut().find(|it| it.task == request.id) {
             import.state = "ready".into();
-            task.outcome = "running".into();
+            (task.outcome, task.warm_copy) = ("running".into(), "waiting".into());
             work = WorkProgress { step: "waiting for the cutover".into(), ..Default::default() };
         }
         let update = TaskProgress { task: Some(task), work: Some(work), ..Default::default() };
         Ok(Box::pin(replies([update])?.chain(tokio_stream::pending())))
+    }
+
+    fn cancel(&mut self, request: TaskRequest) -> Result<CancelTaskReply, Status> {
+        self.cancelled.push(request.id);
+        self.warm.retain(|import| import.task != request.id);
+        Ok(CancelTaskReply::default())
+    }
+
+    fn watch_cancelled(
+        &mut self,
+        TaskRequest { id }: TaskRequest,
+    ) -> Result<Replies<Task>, Status> {
+        assert!(self.cancelled.contains(&id));
+        replies([Task { id, outcome: "failed".into(), cancelled: true, ..Default::default() }])
     }
 
     fn get_upload(&mut self, _: UploadRequest) -> Result<UploadStatus, Status> {

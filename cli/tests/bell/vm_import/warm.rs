@@ -8,7 +8,7 @@ use bellwether_test_support::qemu::StorageDaemon;
 use parking_lot::Mutex;
 use serde_json::json;
 
-use super::{column, describe, describe_all, expect, mock};
+use super::{column, describe, describe_all, expect, mock, plan};
 use crate::support::Lab;
 
 /// More than an upload has in flight.
@@ -127,6 +127,10 @@ fn bitmaps_are_removed_if_the_import_never_began_and_reused_if_it_resumes() {
     assert_eq!(vm.bitmap_count(), 0);
 
     state.lock().fails.clear();
+    state.lock().fails_after_upload = true;
+    assert_ne!(lab.bell(&vm.import).code, 0);
+    assert_eq!(vm.bitmap_count(), 0);
+
     state.lock().interrupts_upload = true;
     expect(&lab.bell(&vm.import), 1, "storage fast is full");
     vm.qemu.lock().write(0, 0, &[2; 512]);
@@ -166,4 +170,40 @@ fn an_interrupted_copy_resumes_from_the_files_once_the_source_is_off() {
     expect(&lab.bell(&vm.import), 0, "Its copy continues");
     vm.qemu.lock().restart();
     assert_eq!(vm.cut_over(&lab, &state), "bitmap");
+}
+
+#[test]
+fn a_source_can_start_while_its_files_are_read_and_the_copy_continues() {
+    for (was_running, method) in [(false, "compare"), (true, "bitmap")] {
+        let (lab, state) = mock::serve();
+        let vm = Running::start(&lab);
+        state.lock().plans.insert("web".into(), plan("upload"));
+        if was_running {
+            state.lock().interrupts_upload = true;
+            expect(&lab.bell(&vm.import), 1, "storage fast is full");
+        }
+        vm.qemu.lock().quit();
+        let qemu = Arc::clone(&vm.qemu);
+        state.lock().meanwhile = Some(Box::new(move || {
+            qemu.lock().restart();
+            qemu.lock().write(0, 0, &[2; 512]);
+        }));
+        expect(&lab.bell(&vm.import), 0, "the source has started");
+        assert_eq!(vm.cut_over(&lab, &state), method);
+    }
+}
+
+#[test]
+fn a_discarded_copy_loses_its_bitmap_if_its_source_runs() {
+    let (lab, state) = mock::serve();
+    let vm = Running::start(&lab);
+    expect(&lab.bell(&vm.import), 0, "");
+    expect(&lab.bell("vm cutover web --discard"), 2, "requires confirmation");
+    expect(&lab.bell("vm cutover web --discard --yes"), 0, "");
+    assert_eq!((vm.bitmap_count(), state.lock().warm.len()), (0, 0));
+
+    expect(&lab.bell(&vm.import), 0, "");
+    vm.qemu.lock().quit();
+    expect(&lab.bell("vm cutover --all --discard --yes"), 0, "qemu-img bitmap --remove");
+    assert!(state.lock().warm.is_empty());
 }

@@ -18,7 +18,7 @@ use crate::placement::topology::positions;
 use crate::state::{Desired, Index, Level, Liveness, Member, Node, Place, Runner, State, Vm};
 use crate::storage::catalog::{VolumeKind, VolumeState};
 use crate::tasks::cluster_task::{ClusterTask, ClusterTaskKind};
-use crate::tasks::work::{Target, WARM};
+use crate::tasks::work::{LINKS_SOURCE, Target};
 use crate::vm::hardware::{self, HardwareChange};
 
 const INTERRUPTED: &str = "ended by the recovery of the cluster";
@@ -72,6 +72,7 @@ impl State {
         self.tokens.clear();
         self.dr.invitations.clear();
         self.warn_of_warm_copies(at);
+        self.warn_of_linked_sources(at);
         // Forget the unfinished volumes. In the lost part of the log, they may have been completed, or their paths
         // reused.
         self.catalog.volumes.retain(|_, volume| volume.state == VolumeState::Ready);
@@ -105,7 +106,7 @@ impl State {
     /// The recovery adopts the files of a warm import like any others, although they may lack the source's changes.
     fn warn_of_warm_copies(&mut self, at: u64) {
         let mut names = Vec::new();
-        for work in self.running_work().filter(|work| work.steps.contains_key(WARM)) {
+        for work in self.running_work().filter(|work| work.is_warm_import()) {
             for target in &work.targets {
                 if let Target::Volume(path) = target
                     && let Some(volume) = self.catalog.volumes.get(path)
@@ -120,6 +121,23 @@ impl State {
                 "disk {name} was the copy of a warm import; unless its VM was cut over, it is outdated or inconsistent, \
                  so delete it"
             );
+            self.event(at, Level::Warn, EventSubject::default(), text);
+        }
+    }
+
+    /// The task of an adoption ends here, perhaps before it has taken the files from its source.
+    fn warn_of_linked_sources(&mut self, at: u64) {
+        let mut texts = Vec::new();
+        for task in self.active_cluster_tasks() {
+            if task.work.as_ref().is_some_and(|work| work.steps.contains_key(LINKS_SOURCE)) {
+                texts.push(format!(
+                    "the {} was under way, so its source may share files with disks of this cluster; where `stat` \
+                     shows two links for a file of the source, delete that file or the disk before you start either",
+                    task.subject
+                ));
+            }
+        }
+        for text in texts {
             self.event(at, Level::Warn, EventSubject::default(), text);
         }
     }

@@ -74,6 +74,17 @@ pub struct Obstacle {
     pub key: String,
     /// Such as "VM web is busy with task 7 (migrate)".
     pub text: String,
+    pub is_warm_import: bool,
+}
+
+impl Obstacle {
+    /// The text, and what the user can do about it.
+    pub fn message(&self) -> String {
+        match self.task {
+            Some(task) if self.is_warm_import => with_cutover_remedy(&self.text, task),
+            task => with_remedy(&self.text, task),
+        }
+    }
 }
 
 /// Work that the leader is carrying out or committing, and that the replicated state may not have.
@@ -121,6 +132,13 @@ pub fn with_remedy(text: &str, task: Option<TaskId>) -> String {
     }
 }
 
+/// Like [`with_remedy`], for a warm import, which does not end by itself.
+fn with_cutover_remedy(text: &str, task: TaskId) -> String {
+    format!(
+        "{text}; finish that with `bell vm cutover`, or discard it with `bell task cancel {task}`"
+    )
+}
+
 impl State {
     /// Finds the first running task because of which `work` must be refused, or must wait; `wanted` selects which of
     /// the two. `local` lists the tasks that are only in the leader's memory.
@@ -149,7 +167,8 @@ impl State {
             let shared = work.targets.intersection(&other.targets).find(excludes)?;
             let subject = self.subject_for(work.vms(), &running);
             let text = busy_with(&self.target_name(shared), running.task, subject);
-            Some(Obstacle { task: running.task, key: other.key.clone(), text })
+            let is_warm_import = other.is_warm_import();
+            Some(Obstacle { task: running.task, key: other.key.clone(), text, is_warm_import })
         };
         let of_vm = |id| {
             let task = self.tasks.get(&self.blocking_task(self.vms.get(&id)?)?)?;
@@ -159,7 +178,7 @@ impl State {
             if work.operation == Operation::Backup && self.waits_while_off(id) {
                 return None;
             }
-            Some(Obstacle { task: Some(task.id), key: String::new(), text })
+            Some(Obstacle { task: Some(task.id), key: String::new(), text, is_warm_import: false })
         };
         let recorded = self.active_cluster_tasks().filter_map(OtherWork::of_task);
         let local = local.into_iter().map(OtherWork::of_local);
@@ -235,9 +254,14 @@ impl State {
 
     /// The end of an error message about a volume: "is still being created", with the task and the remedy.
     pub fn being_created(&self, path: &str) -> String {
-        let task = self.tasks_using(Target::Volume(path.into())).next().map(|it| it.id);
-        let by = task.map(|id| format!(" by task {id}")).unwrap_or_default();
-        with_remedy(&format!("is still being created{by}"), task)
+        let Some(task) = self.tasks_using(Target::Volume(path.into())).next() else {
+            return with_remedy("is still being created", None);
+        };
+        let id = task.id;
+        if task.work.as_ref().is_some_and(Work::is_warm_import) {
+            return with_cutover_remedy(&format!("belongs to the warm import of task {id}"), id);
+        }
+        with_remedy(&format!("is still being created by task {id}"), Some(id))
     }
 
     fn waits_while_off(&self, id: VmId) -> bool {

@@ -22,6 +22,12 @@ pub const RESULT: &str = "result";
 /// The name of the step that only a warm import has. It records the parts of its `WarmImport` that never change.
 pub const WARM: &str = "warm";
 
+/// The name of the step that records that a warm import's copy is complete.
+pub const COPIED: &str = "copied";
+
+/// The name of the step that only an import has which may give its source's files a second name.
+pub const LINKS_SOURCE: &str = "links the source";
+
 /// The most operations that can run at once, not counting those that move VMs between sites.
 pub const RUNNING_MAX: usize = 256;
 
@@ -218,6 +224,15 @@ pub enum WorkChange {
 }
 
 impl Work {
+    pub fn is_warm_import(&self) -> bool {
+        self.steps.contains_key(WARM)
+    }
+
+    /// Whether this is a warm import whose copy is complete. It does not end by itself.
+    pub fn awaits_cutover(&self) -> bool {
+        self.is_warm_import() && self.steps.contains_key(COPIED)
+    }
+
     pub fn record(&mut self, WorkStep { name, value, targets, is_final }: WorkStep) {
         self.steps.insert(name, value);
         self.targets.extend(targets);

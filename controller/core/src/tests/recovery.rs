@@ -429,22 +429,27 @@ fn a_later_recovery_outranks_an_earlier_one_and_terms_stay_exact_in_json() {
 }
 
 #[test]
-fn a_recovery_names_the_disks_that_were_warm_copies() {
+fn a_recovery_names_warm_copies_and_interrupted_adoptions() {
     use crate::storage::catalog::VolumeKind;
-    use crate::tasks::work::{Operation, Target, WARM, Work, WorkChange};
-    let case = Case::after(|model, _| {
-        let path = super::catalog::add_volume(model, VolumeKind::Disk, "web-0");
-        let work = Work {
-            operation: Operation::Import,
-            targets: [Target::Volume(path)].into(),
-            steps: [(WARM.to_owned(), Vec::new())].into(),
-            ..Work::default()
-        };
-        let (subject, by, pool) = (String::new(), String::new(), String::new());
-        let change = crate::command::Change::Work(WorkChange::Begin { subject, by, pool, work });
-        let begun = model.state.apply(crate::command::Command { at: model.now, change });
-        assert!(matches!(begun, Outcome::Task(_)), "{begun:?}");
-    });
-    let warning = "disk web-0 was the copy of a warm import";
-    assert!(case.model.state.events.iter().any(|it| it.text.starts_with(warning)));
+    use crate::tasks::work::{LINKS_SOURCE, Operation, Target, WARM, Work, WorkChange};
+    for (step, warning) in [
+        (WARM, "disk web-0 was the copy of a warm import"),
+        (LINKS_SOURCE, "the import of VM web was under way, so its source may share files"),
+    ] {
+        let case = Case::after(|model, _| {
+            let path = super::catalog::add_volume(model, VolumeKind::Disk, "web-0");
+            let work = Work {
+                operation: Operation::Import,
+                targets: [Target::Volume(path)].into(),
+                steps: [(step.to_owned(), Vec::new())].into(),
+                ..Work::default()
+            };
+            let (subject, by, pool) = ("import of VM web".into(), String::new(), String::new());
+            let change =
+                crate::command::Change::Work(WorkChange::Begin { subject, by, pool, work });
+            let begun = model.state.apply(crate::command::Command { at: model.now, change });
+            assert!(matches!(begun, Outcome::Task(_)), "{begun:?}");
+        });
+        assert!(case.model.state.events.iter().any(|it| it.text.starts_with(warning)), "{step}");
+    }
 }

@@ -5,7 +5,7 @@ use bellwether_types::VmId;
 
 use crate::command::{Change, Outcome, Rejection};
 use crate::state::{Desired, Index, Place, State, Vm};
-use crate::tasks::exclusion::{Rule, with_remedy};
+use crate::tasks::exclusion::Rule;
 use crate::tasks::task::TaskRequest;
 use crate::tasks::work::{Operation, Target, Work};
 
@@ -98,7 +98,7 @@ impl State {
     fn check_no_obstacle(&self, operation: Operation, id: VmId) -> Result<(), Rejection> {
         let work = Work { operation, targets: [Target::Vm(id)].into(), ..Work::default() };
         match self.obstacle(&work, Rule::Refused, std::iter::empty()) {
-            Some(obstacle) => Err(Rejection::conflict(with_remedy(&obstacle.text, obstacle.task))),
+            Some(obstacle) => Err(Rejection::conflict(obstacle.message())),
             None => Ok(()),
         }
     }

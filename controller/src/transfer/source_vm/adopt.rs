@@ -33,16 +33,17 @@ pub fn plan(state: &State, request: &Request, findings: &Findings, reply: &mut v
     if request.source.directories.is_empty() {
         let text = "an adoption needs the directory of the disks, and the permission host.paths";
         reply.blockers.push(text.into());
-    } else if !findings.not_found.is_empty() {
-        reply.blockers.push(findings.not_found.clone());
+    } else if !findings.report.not_found.is_empty() {
+        reply.blockers.push(findings.report.not_found.clone());
     }
-    let first = findings.disks.first().and_then(|disk| storage_with(state, disk.raw_path.as_ref()));
+    let first =
+        findings.report.disks.first().and_then(|disk| storage_with(state, disk.raw_path.as_ref()));
     if !request.has_storage
         && let Some(name) = first
     {
         reply.storage = name;
     }
-    for (disk, found) in findings.vm.disks.iter().zip(&findings.disks) {
+    for (disk, found) in findings.vm.disks.iter().zip(&findings.report.disks) {
         if let Err(why) = check_file(state, request, &reply.storage, found) {
             reply.blockers.push(format!("disk {} {why}", excerpt(&disk.label)));
         }
@@ -91,14 +92,18 @@ fn check_file(
 }
 
 /// Asks a node about the files, and adds its refusal or the need for a confirmation to the plan.
-pub async fn check(controller: &Controller, findings: &Findings, plan: &mut Plan) {
-    let converts = plan.converts;
+pub async fn check(
+    controller: &Controller,
+    request: &Request,
+    findings: &Findings,
+    plan: &mut Plan,
+) {
     if plan.reply.method != ADOPT || !plan.reply.blockers.is_empty() {
         return;
     }
     match has_reflinks(controller, findings, plan).await {
         Ok(true) => {}
-        Ok(false) if converts => plan.reply.blockers.push(format!(
+        Ok(false) if request.source.convert => plan.reply.blockers.push(format!(
             "storage {} has no reflinks, so a conversion would change the only copy of its disks; {COPY_INSTEAD}, or \
              do not convert it",
             plan.reply.storage
@@ -122,8 +127,8 @@ async fn has_reflinks(
     // Another VM may have one of the files under another path.
     if let Some((vm, _)) = &plan.vm {
         let mut spec = vm.spec.clone();
-        spec.disks.truncate(findings.disks.len());
-        for (disk, found) in spec.disks.iter_mut().zip(&findings.disks) {
+        spec.disks.truncate(findings.report.disks.len());
+        for (disk, found) in spec.disks.iter_mut().zip(&findings.report.disks) {
             (disk.path, disk.read_only) = (found.raw_path.clone().into(), false);
         }
         check_unshared(controller, vm.id, &spec).await?;
@@ -133,7 +138,7 @@ async fn has_reflinks(
     let path = storage.path.join("disks/adopted.raw").display().to_string();
     let file = v1::FileRef { storage: Some(storage_ref(&storage)), path };
     let mut has_reflinks = true;
-    for disk in &findings.disks {
+    for disk in &findings.report.disks {
         has_reflinks &= call(&worker, Step::Check, &file, &disk.raw_path, false).await?;
     }
     Ok(has_reflinks)
@@ -148,7 +153,7 @@ pub async fn take(
 ) -> Result<(), Error> {
     let worker = Worker::on(controller, &findings.node)?;
     let may_link = request.source.moves_files && !request.source.convert;
-    for (disk, target) in findings.disks.iter().zip(targets) {
+    for (disk, target) in findings.report.disks.iter().zip(targets) {
         call(&worker, Step::Take, &target.file, &disk.raw_path, may_link).await?;
     }
     Ok(())

@@ -10,6 +10,7 @@
 use std::sync::Arc;
 
 use bellwether_failpoint as failpoint;
+use bellwether_import::source_vm::warm_update;
 use bellwether_proto::v1;
 use bellwether_types::TaskId;
 use bellwether_types::text::excerpt;
@@ -65,7 +66,7 @@ pub async fn plan_cutover(
     }
     let findings = examine::examine(controller, &request).await?;
     let mut plan = plan(controller, scope, &copy, &request, &findings, &cutover);
-    plan.check_before_start(controller, &findings).await;
+    plan.check_before_start(controller, &request, &findings).await;
     Ok(plan.reply)
 }
 
@@ -94,7 +95,8 @@ fn find(
             Error::invalid("`uploaded` needs the changes of each disk").with_field("changes")
         );
     }
-    if (revision > 0 || cutover.compare) && uploaded.changes.iter().any(|it| it.method != COMPARE) {
+    let must_compare = !warm_update(&[], revision, cutover.compare).why_compare.is_empty();
+    if must_compare && uploaded.changes.iter().any(|it| it.method != COMPARE) {
         return Err(Error::invalid("this cutover must compare every block").with_field("changes"));
     }
     Ok(copy)
@@ -123,18 +125,7 @@ fn request(
     let uploaded = cutover.uploaded.clone().unwrap_or_default();
     source.stored_bytes = changed_bytes(&uploaded.changes);
     source.uploaded_bytes = uploaded.disk_bytes;
-    let why_compare = if cutover.compare {
-        "that was asked for"
-    } else if copy.revision_before(own) > 0 {
-        "an earlier cutover has written to the copy"
-    } else {
-        ""
-    };
-    let update = v1::WarmUpdate {
-        marks: copy.listed.marks.clone(),
-        why_compare: why_compare.into(),
-        ignores_base: cutover.compare,
-    };
+    let update = warm_update(&copy.listed.marks, copy.revision_before(own), cutover.compare);
     Ok(Request { update: Some(update), ..Request::check(controller, scope, import)? })
 }
 
@@ -163,7 +154,7 @@ fn plan(
     reply.may_run_unnoticed |= findings.vm.product == "hyperv";
     reply.changes = match &cutover.uploaded {
         Some(uploaded) => uploaded.changes.clone(),
-        None => findings.changes.clone(),
+        None => findings.report.changes.clone(),
     };
     reply.downtime_s = None;
     if !reply.changes.is_empty() {
@@ -226,7 +217,7 @@ async fn create(
     let Import { request, findings, .. } = &import;
     let mut plan = plan(controller, scope, &copy, request, findings, &cutover);
     if !task.is_resumed {
-        plan.check_before_start(controller, findings).await;
+        plan.check_before_start(controller, request, findings).await;
     }
     import.refuse_blocked(&plan)?;
     import.record_files().await?;

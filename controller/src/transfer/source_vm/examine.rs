@@ -29,21 +29,13 @@ impl Default for Examinations {
 pub struct Findings {
     pub node: Node,
     pub vm: v1::SourceVm,
-    /// One for each of the VM's disks, or none.
-    pub disks: Vec<v1::FoundDisk>,
-    pub not_found: String,
-    pub refusal: String,
-    /// For a warm import: one for each of `disks`.
-    pub marks: Vec<v1::CopyMark>,
-    /// For a cutover: one for each of `disks`.
-    pub changes: Vec<v1::DiskChanges>,
-    pub has_guestfish: bool,
-    pub has_virt_v2v: bool,
+    /// Without its `vm`. It has one entry of `disks` for each of the VM's disks, or none.
+    pub report: v1::SourceReport,
 }
 
 impl Findings {
     pub fn versions(&self) -> Vec<String> {
-        self.disks.iter().map(|disk| disk.version.clone()).collect()
+        self.report.disks.iter().map(|disk| disk.version.clone()).collect()
     }
 }
 
@@ -58,8 +50,8 @@ pub async fn examine(controller: &Controller, request: &Request) -> Result<Findi
     ));
     for node in nodes.into_iter().take(NODES_ASKED_MAX) {
         match examine_on(controller, request, node).await {
-            Ok(findings) if findings.not_found.is_empty() => {
-                if findings.has_virt_v2v || !request.source.convert {
+            Ok(findings) if findings.report.not_found.is_empty() => {
+                if findings.report.has_virt_v2v || !request.source.convert {
                     return Ok(findings);
                 }
                 outcome = Ok(findings);
@@ -88,32 +80,13 @@ pub async fn examine_on(
         }
     };
     mover.drain(each).await?;
-    let report = report.unwrap_or_default();
-    let v1::SourceReport {
-        vm,
-        disks,
-        not_found,
-        refusal,
-        marks,
-        changes,
-        has_guestfish,
-        has_virt_v2v,
-    } = report;
-    let vm = vm.ok_or_else(|| Error::internal("the data mover has described no VM"))?;
-    if !disks.is_empty() && disks.len() != vm.disks.len() {
+    let mut report = report.unwrap_or_default();
+    let vm =
+        report.vm.take().ok_or_else(|| Error::internal("the data mover has described no VM"))?;
+    if !report.disks.is_empty() && report.disks.len() != vm.disks.len() {
         return Err(Error::internal("the data mover has reported the wrong number of disks"));
     }
-    Ok(Findings {
-        node,
-        vm,
-        disks,
-        not_found,
-        refusal,
-        marks,
-        changes,
-        has_guestfish,
-        has_virt_v2v,
-    })
+    Ok(Findings { node, vm, report })
 }
 
 /// The job that only reports.

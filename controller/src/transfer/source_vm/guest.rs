@@ -8,9 +8,9 @@ use bellwether_core::vm::portable::PortableVm;
 use bellwether_proto::v1;
 use bellwether_types::text::shorten;
 
-use super::Request;
 use super::examine::Findings;
 use super::run::Import;
+use super::{Request, settings};
 use crate::backup::mover::{Job, Output};
 use crate::base::error::Error;
 use crate::storage::new_volumes::{self, NewVolumes, Target};
@@ -24,11 +24,15 @@ const NOTES_MAX: usize = 16;
 const NOTE_CHARS_MAX: usize = 600;
 
 pub fn plan(request: &Request, findings: &Findings, reply: &mut v1::VmImportPlan) {
-    if request.source.convert && !findings.has_virt_v2v {
+    if request.source.convert && !findings.report.has_virt_v2v {
         reply.blockers.push(format!(
             "a conversion needs virt-v2v-in-place; install virt-v2v and nbdkit on node {}, or go without",
             findings.node.name
         ));
+    } else if request.source.convert && settings::sector_bytes(request, findings, 0) > 512 {
+        let text = "virt-v2v cannot read a boot disk with sectors of 4 KiB; install the virtio drivers in the source, \
+                    or go without";
+        reply.blockers.push(text.into());
     } else if request.source.convert {
         reply.differences.push("virt-v2v installs virtio drivers in its guest".into());
     }
@@ -39,7 +43,7 @@ pub fn plan(request: &Request, findings: &Findings, reply: &mut v1::VmImportPlan
         reply
             .warnings
             .push("Linux may give its NICs other names, and then lose a static address".into());
-    } else if findings.has_guestfish {
+    } else if findings.report.has_guestfish {
         reply.kept.push("Linux's names of its NICs, by a udev rule where that is needed".into());
     } else {
         reply.warnings.push(format!(
@@ -56,7 +60,7 @@ fn may_rename_nics(findings: &Findings) -> bool {
 }
 
 fn keeps_nic_names(request: &Request, findings: &Findings) -> bool {
-    may_rename_nics(findings) && findings.has_guestfish && !request.source.skips_nic_names
+    may_rename_nics(findings) && findings.report.has_guestfish && !request.source.skips_nic_names
 }
 
 /// Whether [`prepare`] does anything.

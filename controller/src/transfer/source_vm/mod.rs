@@ -33,7 +33,7 @@ use prost::Message;
 
 pub use self::cutover::{cut_over_vm, plan_cutover};
 pub use self::trial::test_warm_import;
-pub use self::warm::{awaits_cutover, hash_warm_disk, list_warm_imports};
+pub use self::warm::{hash_warm_disk, list_warm_imports};
 use super::appliance::check_appliance_options;
 use super::import::IMPORT;
 use crate::base::commit::refusal;
@@ -121,7 +121,7 @@ pub async fn plan_vm_import(
     }
     let findings = examine::examine(controller, &request).await?;
     let mut plan = plan::plan(controller, scope, new_id(), &request, &findings);
-    plan.check_before_start(controller, &findings).await;
+    plan.check_before_start(controller, &request, &findings).await;
     if plan.reply.method == plan::UPLOAD && !scope.may_use_host_paths() {
         plan.reply.why_upload =
             "a node reads disks in place only for users with the permission host.paths".into();

@@ -43,7 +43,6 @@ pub struct Plan {
     pub needed_bytes: u64,
     /// How much of the disks' size counts against the pool's quota already.
     pub counted_bytes: u64,
-    pub converts: bool,
 }
 
 pub fn plan(
@@ -87,7 +86,7 @@ pub fn plan(
         UPLOAD => request.source.stored_bytes,
         _ => 0,
     };
-    Plan { reply, vm, disk_bytes, needed_bytes, counted_bytes: 0, converts: request.source.convert }
+    Plan { reply, vm, disk_bytes, needed_bytes, counted_bytes: 0 }
 }
 
 fn check_stopped(request: &Request, findings: &Findings, reply: &mut v1::VmImportPlan) {
@@ -97,13 +96,13 @@ fn check_stopped(request: &Request, findings: &Findings, reply: &mut v1::VmImpor
     if !source.runs.is_empty() && !may_run {
         reply.blockers.push(source.runs.clone());
     }
-    let is_on_device = findings.disks.iter().any(|disk| disk.is_on_device);
+    let is_on_device = findings.report.disks.iter().any(|disk| disk.is_on_device);
     reply.may_run_unnoticed = !request.source.warm && (source.takes_no_locks || is_on_device);
 }
 
 /// The marks of a warm import: the node's for the disks that it reads, and otherwise the client's.
 pub fn marks<'a>(request: &'a Request, findings: &'a Findings) -> &'a [v1::CopyMark] {
-    if findings.disks.is_empty() { &request.source.marks } else { &findings.marks }
+    if findings.report.disks.is_empty() { &request.source.marks } else { &findings.report.marks }
 }
 
 /// How long it takes to bring this much data by the plan's method.
@@ -119,30 +118,30 @@ fn plan_disks(
     reply: &mut v1::VmImportPlan,
 ) -> Vec<u64> {
     let source = &request.source;
-    let is_found = !findings.disks.is_empty() || !findings.refusal.is_empty();
+    let is_found = !findings.report.disks.is_empty() || !findings.report.refusal.is_empty();
     if is_found {
         reply.node.clone_from(&findings.node.name);
-        reply.disks.clone_from(&findings.disks);
+        reply.disks.clone_from(&findings.report.disks);
     }
-    if !findings.refusal.is_empty() {
-        reply.blockers.push(findings.refusal.clone());
+    if !findings.report.refusal.is_empty() {
+        reply.blockers.push(findings.report.refusal.clone());
     }
     if findings.vm.disks.is_empty() && findings.vm.blockers.is_empty() {
         reply.blockers.push("it has no hard disk; create such a VM with `bell vm create`".into());
     }
-    let mut sizes = Vec::from_iter(findings.disks.iter().map(|it| whole_sectors(it.bytes)));
+    let mut sizes = Vec::from_iter(findings.report.disks.iter().map(|it| whole_sectors(it.bytes)));
     if source.adopt {
         reply.method = ADOPT.into();
         reply.downtime_s = Some(0);
         adopt::plan(&controller.state(), request, findings, reply);
     } else if is_found {
         reply.method = COPY.into();
-        if !findings.disks.is_empty() {
+        if !findings.report.disks.is_empty() {
             reply.downtime_s = Some(duration_s(reply, stored_bytes(findings)));
         }
     } else {
         reply.method = UPLOAD.into();
-        reply.why_upload.clone_from(&findings.not_found);
+        reply.why_upload.clone_from(&findings.report.not_found);
         sizes.clone_from(&source.uploaded_bytes);
         if !sizes.is_empty() {
             reply.downtime_s = Some(duration_s(reply, source.stored_bytes));
@@ -173,7 +172,7 @@ fn plan_disks(
 }
 
 fn stored_bytes(findings: &Findings) -> u64 {
-    findings.disks.iter().map(|it| it.stored_bytes).fold(0, u64::saturating_add)
+    findings.report.disks.iter().map(|it| it.stored_bytes).fold(0, u64::saturating_add)
 }
 
 fn whole_sectors(bytes: u64) -> u64 {
@@ -238,7 +237,12 @@ impl Plan {
 
     /// Adds the blockers that would otherwise show only after the copy. A resumed task skips this, because its own
     /// volumes and links would fail it.
-    pub async fn check_before_start(&mut self, controller: &Controller, findings: &Findings) {
+    pub async fn check_before_start(
+        &mut self,
+        controller: &Controller,
+        request: &Request,
+        findings: &Findings,
+    ) {
         let Some((vm, _)) = &self.vm else { return };
         let bytes = self.disk_bytes.iter().copied().fold(0, u64::saturating_add);
         let growth = vm.share().plus(Amounts::disk(bytes.saturating_sub(self.counted_bytes)));
@@ -252,7 +256,7 @@ impl Plan {
         if let Err(error) = inspect(controller, &vm.spec, Some(&without_nics)).await {
             self.reply.blockers.push(error.message().into());
         }
-        adopt::check(controller, findings, self).await;
+        adopt::check(controller, request, findings, self).await;
         // This is only a warning, because zeros and overwritten blocks of a chain take no space here.
         if let Some(free_bytes) = self.free_bytes(controller, findings).await
             && free_bytes < self.needed_bytes

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bellwether_core::access::auth::Permission;
 use bellwether_core::storage::catalog::VolumeKind;
-use bellwether_core::tasks::work;
+use bellwether_core::tasks::work::{self, Work};
 use bellwether_core::{TaskKind, Vm};
 use bellwether_failpoint as failpoint;
 use bellwether_proto::v1;
@@ -52,7 +52,7 @@ pub struct Import<'a> {
 
 pub async fn run(call: &Call<'_>, request: v1::ImportRequest) -> Result<v1::WorkProgress, Error> {
     let task = call.task;
-    if task.read(warm::awaits_cutover) {
+    if task.read(Work::awaits_cutover) {
         return warm::hold(task).await;
     }
     let source = request.source_vm.as_ref();
@@ -93,7 +93,7 @@ async fn create(call: &Call<'_>, request: v1::ImportRequest) -> Result<v1::WorkP
     let Import { request, findings, .. } = &import;
     let mut plan = plan::plan(controller, scope, task.new_vm_id(0), request, findings);
     if !task.is_resumed {
-        plan.check_before_start(controller, findings).await;
+        plan.check_before_start(controller, request, findings).await;
     }
     import.refuse_blocked(&plan)?;
     if call.upload.is_some_and(|it| plan.disk_bytes.iter().sum::<u64>() != it.bytes) {
@@ -104,6 +104,9 @@ async fn create(call: &Call<'_>, request: v1::ImportRequest) -> Result<v1::WorkP
     if request.source.warm {
         warm::record(&import, &plan).await?;
         noun = "warm import";
+    }
+    if request.source.adopt && request.source.moves_files {
+        task.once(work::LINKS_SOURCE, ()).await?;
     }
     let name = plan.reply.name.clone();
     let subject = format!("{noun} of VM {name} from {}", excerpt(&request.source.file_name));
@@ -179,7 +182,7 @@ impl<'a> Import<'a> {
             });
         }
         let mut files = v1::SourceReport { vm: Some(vm), ..Default::default() };
-        for v1::FoundDisk { version, raw_path, .. } in self.findings.disks.clone() {
+        for v1::FoundDisk { version, raw_path, .. } in self.findings.report.disks.clone() {
             files.disks.push(v1::FoundDisk { version, raw_path, ..Default::default() });
         }
         let first = task.once(FILES, files.clone()).await?;
@@ -206,7 +209,7 @@ impl<'a> Import<'a> {
         }
         if self.request.source.warm {
             check_sizes(&targets, &plan.disk_bytes).await?;
-            task.note(Step::new(warm::COPIED, &())).await?;
+            task.note(Step::new(work::COPIED, &())).await?;
             return Ok(v1::WorkProgress::default());
         }
         let continues = self.request.options.start || plan.reply.method == ADOPT;
@@ -273,8 +276,8 @@ impl<'a> Import<'a> {
     async fn examine_again(&self) -> Result<(), Error> {
         let node = self.findings.node.clone();
         let now = examine::examine_on(self.call.controller, &self.request, node).await?;
-        if !now.refusal.is_empty() {
-            return Err(Error::refused(now.refusal));
+        if !now.report.refusal.is_empty() {
+            return Err(Error::refused(now.report.refusal));
         }
         let is_same = now.versions() == self.findings.versions();
         if is_same || self.may_write_source() { Ok(()) } else { Err(changed()) }

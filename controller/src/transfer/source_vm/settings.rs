@@ -1,11 +1,13 @@
 //! Translates a source VM's hardware, description and tags, and says what is kept and what is not.
 
 use bellwether_core::State;
-use bellwether_core::vm::profile::PAIRS_MAX;
+use bellwether_core::vm::profile::{KEY_LEN_MAX, PAIRS_MAX, is_key_character};
 use bellwether_import::Devices;
 use bellwether_proto::v1;
+use bellwether_types::disk::{SERIAL_LEN_MAX, is_serial};
 use bellwether_types::spec::MEMORY_STEP_MIB;
 use bellwether_types::text::excerpt;
+use bellwether_types::vm::settings::LINE_BYTES_MAX;
 use bellwether_types::vm::settings::table::SMBIOS_UUID;
 use bellwether_types::vm::{DiskBus, Firmware, MachineType, NicModel};
 use uuid::Uuid;
@@ -14,10 +16,6 @@ use super::Request;
 use super::examine::Findings;
 use crate::base::error::Error;
 use crate::transfer::appliance::choose;
-
-const SERIAL_LEN_MAX: usize = 20;
-const TAG_LEN_MAX: usize = 63;
-const LINE_BYTES_MAX: usize = 1024;
 
 /// The specification, with disks that have no paths yet.
 pub fn spec(
@@ -99,7 +97,7 @@ fn options(request: &Request) -> v1::ApplianceOptions {
 /// The sector size of a disk, by its description or by its files; 0 for the default.
 pub fn sector_bytes(request: &Request, findings: &Findings, index: usize) -> u32 {
     let described = findings.vm.disks.get(index).map(|it| it.sector_bytes);
-    let found = findings.disks.get(index).map(|it| it.sector_bytes);
+    let found = findings.report.disks.get(index).map(|it| it.sector_bytes);
     let uploaded = request.source.uploaded_sector_bytes.get(index).copied();
     described.max(found).max(uploaded).unwrap_or(0)
 }
@@ -142,9 +140,8 @@ fn hardware(
 
 fn disk(source: &v1::SourceDisk, bus: String, reply: &mut v1::VmImportPlan) -> v1::Disk {
     let label = excerpt(&source.label);
-    let is_plain = |it: u8| it.is_ascii_graphic() && it != b',';
     let mut serial = source.serial.clone();
-    if serial.len() > SERIAL_LEN_MAX || !serial.bytes().all(is_plain) {
+    if !is_serial(&serial) {
         reply.differences.push(format!(
             "Disk {label} loses its serial number `{}`: one has up to {SERIAL_LEN_MAX} ASCII characters, without spaces or commas",
             excerpt(&serial)
@@ -179,9 +176,8 @@ pub fn labels(source: &v1::SourceVm, reply: &mut v1::VmImportPlan) -> v1::EditVm
     tags.sort();
     let mut kept = Vec::new();
     for (old, value) in tags {
-        let is_plain = |it: char| it.is_ascii_alphanumeric() || "-_./".contains(it);
-        let plain = old.chars().map(|it| if is_plain(it) { it } else { '-' });
-        let key: String = plain.take(TAG_LEN_MAX).collect();
+        let plain = old.chars().map(|it| if is_key_character(it) { it } else { '-' });
+        let key: String = plain.take(KEY_LEN_MAX).collect();
         if key.is_empty() || edit.set_tags.len() == PAIRS_MAX || edit.set_tags.contains_key(&key) {
             reply.differences.push(format!("The tag `{}` is left out", excerpt(old)));
             continue;

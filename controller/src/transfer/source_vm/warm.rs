@@ -39,17 +39,11 @@ use crate::transfer::import::SOURCE;
 use crate::transfer::upload::{import_request, note_stored};
 use crate::vms::temporary::IMPORT_TEST_PREFIX;
 
-/// The step that records that the copy is complete.
-pub const COPIED: &str = "copied";
 /// With a task's ID, the steps by which a cutover announces its first write, and a test records its result.
 const WRITTEN_BY: &str = "written by ";
 const TESTED_BY: &str = "tested by ";
 /// Half of the limit on all long work, so that waiting imports cannot keep backups from running.
 const WARM_MAX: usize = work::RUNNING_MAX / 2;
-
-pub fn awaits_cutover(work: &Work) -> bool {
-    work.steps.contains_key(WARM) && work.steps.contains_key(COPIED)
-}
 
 /// Makes a task that is about to begin a warm import.
 pub async fn record(import: &Import<'_>, plan: &Plan) -> Result<(), Error> {
@@ -89,7 +83,6 @@ pub async fn hold(task: &Arc<Task>) -> Result<v1::WorkProgress, Error> {
         let _else_deleted_after_the_task = delete_volume(controller, &upload).await;
     }
     let (id, paths) = (task.new_vm_id(0), task.read(disk_paths));
-    // The console and `bell` recognise this text.
     task.progress.step("waiting for the cutover");
     let is_taken = until(controller, |state| {
         if state.vms.contains_key(&id) {
@@ -166,7 +159,7 @@ impl WarmCopy {
     /// Fails unless the copy is complete, and no task but `own` uses it.
     pub fn check_ready(&self, own: Option<TaskId>) -> Result<(), Error> {
         let v1::WarmImport { name, task, busy_task, .. } = &self.listed;
-        if !awaits_cutover(&self.work) {
+        if !self.work.awaits_cutover() {
             return Err(Error::refused(format!(
                 "the disks of {name} are still being copied; see `bell task show {task}`"
             )));
@@ -265,7 +258,7 @@ fn describe(state: &State, task: &ClusterTask, mut listed: v1::WarmImport) -> v1
     let word = match busy.and_then(|it| it.work.as_ref()) {
         Some(other) if other.targets.iter().any(is_test_vm) => "testing",
         Some(_) => "cutting-over",
-        None if awaits_cutover(work) => "ready",
+        None if work.awaits_cutover() => "ready",
         None => "copying",
     };
     listed.state = word.into();

@@ -6,7 +6,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bellwether_core::command::Change;
-use bellwether_core::tasks::exclusion::{LocalWork, Obstacle, Rule, with_remedy};
+use bellwether_core::tasks::exclusion::{LocalWork, Obstacle, Rule};
 use bellwether_core::tasks::work::{Operation, Target, Work, WorkChange};
 use bellwether_core::{Outcome, State, version};
 use bellwether_types::TaskId;
@@ -51,8 +51,8 @@ pub struct Reservation {
     _outline: Arc<LocalWork>,
 }
 
-fn refused<L: Log>(Obstacle { task, text, .. }: &Obstacle) -> L::Error {
-    Refused.of::<L>(with_remedy(text, *task))
+fn refused<L: Log>(obstacle: &Obstacle) -> L::Error {
+    Refused.of::<L>(obstacle.message())
 }
 
 /// Copies only those fields of a task that the check for conflicts needs.

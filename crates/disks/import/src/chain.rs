@@ -78,6 +78,17 @@ impl Image {
         format: Option<Format>,
         companions: &Companions,
     ) -> Result<Source, Error> {
+        self.to_raw_with(job, format, companions, true)
+    }
+
+    /// Like [`Self::to_raw`]. Without `takes_locks`, the caller must check that nothing has written the image.
+    pub(crate) fn to_raw_with(
+        &self,
+        job: &Job,
+        format: Option<Format>,
+        companions: &Companions,
+        takes_locks: bool,
+    ) -> Result<Source, Error> {
         let raw = match Format::detect(self, format)? {
             Format::Raw => {
                 complete::check(job, self, Format::Raw, None)?;
@@ -85,6 +96,7 @@ impl Image {
             }
             format => {
                 let mut walk = Walk { job, companions, qemu: Qemu::new(job)? };
+                walk.qemu.takes_locks = takes_locks;
                 let (node, bytes) = walk.describe(self, format, 1)?;
                 let (step, image) = (format!("converting {}", self.name), format!("json:{node}"));
                 walk.qemu.convert(&step, format, &image, bytes, &["-O", "raw"])?

@@ -40,13 +40,15 @@ pub(crate) struct Qemu<'a> {
     job: &'a Job,
     /// The files that `qemu-img` inherits, each with the name to use for it in messages.
     files: Vec<(File, String)>,
+    /// Whether it locks the images, and so refuses those of a running QEMU and keeps one from starting.
+    pub takes_locks: bool,
 }
 
 impl<'a> Qemu<'a> {
     pub fn new(job: &'a Job) -> Result<Self, Error> {
         let version = Command::new("qemu-img").arg("--version").stdout(Stdio::null()).status();
         match version {
-            Ok(_) => Ok(Self { job, files: Vec::new() }),
+            Ok(_) => Ok(Self { job, files: Vec::new(), takes_locks: true }),
             Err(error) if error.kind() == ErrorKind::NotFound => Err(Error::NoQemuImg),
             Err(error) => Err(failed(error)),
         }
@@ -74,7 +76,12 @@ impl<'a> Qemu<'a> {
     /// Shares a file, and returns QEMU's block options for reading its raw bytes (the protocol layer).
     pub fn protocol(&mut self, image: &Image) -> Result<Value, Error> {
         let driver = if image.is_device() { "host_device" } else { "file" };
-        Ok(json!({ "driver": driver, "filename": self.share(&image.file, &image.name)? }))
+        let mut options =
+            json!({ "driver": driver, "filename": self.share(&image.file, &image.name)? });
+        if !self.takes_locks {
+            options["locking"] = "off".into();
+        }
+        Ok(options)
     }
 
     /// The output of `qemu-img info`.

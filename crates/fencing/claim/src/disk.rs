@@ -144,9 +144,12 @@ impl DiskLock {
     /// QEMU has it open for writing, or if any program holds an exclusive lock. Other callers and a QEMU that only reads,
     /// such as that of a linked clone, do not conflict. A jailed VMM may not call this.
     pub fn exclude_writers(file: &File) -> io::Result<bool> {
-        Ok(ofd::try_lock(file, Mode::SharedByte(QEMU_FORBIDS_WRITES))?
-            && !ofd::is_locked(file, Mode::Byte(QEMU_WRITES))?
-            && !ofd::is_locked(file, Mode::Read)?)
+        Ok(ofd::try_lock(file, Mode::SharedByte(QEMU_FORBIDS_WRITES))? && !Self::has_writer(file)?)
+    }
+
+    /// The check of [`Self::exclude_writers`], without its lock.
+    pub fn has_writer(file: &File) -> io::Result<bool> {
+        Ok(ofd::is_locked(file, Mode::Byte(QEMU_WRITES))? || ofd::is_locked(file, Mode::Read)?)
     }
 
     /// The LUNs that the disk locks of this process have reserved.

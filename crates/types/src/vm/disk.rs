@@ -417,7 +417,7 @@ pub fn raw_disk_argument(path: &Path) -> String {
 }
 
 /// Whether this is a serial number that a guest can read and an operator can type.
-pub(crate) fn is_serial(text: &str) -> bool {
+pub fn is_serial(text: &str) -> bool {
     let is_plain = |byte: u8| byte.is_ascii_graphic() && byte != b',';
     text.len() <= SERIAL_LEN_MAX && text.bytes().all(is_plain)
 }

@@ -1,5 +1,7 @@
 //! Finds a Linux system through guestfish, reads its files, and writes the rule to it.
 
+use std::path::Path;
+
 use bellwether_types::text::{excerpt, shorten};
 use tonic::Status;
 
@@ -23,11 +25,20 @@ pub enum Inspection {
     /// Its root file system is now mounted read-only.
     Linux {
         root: Root,
-        is_hibernated: bool,
+        hibernation: Option<Hibernation>,
     },
     OtherSystem,
     NoSystem,
     SeveralSystems,
+}
+
+/// A hibernated kernel resumes with its old view of the file systems, and corrupts one that was written meanwhile.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum Hibernation {
+    #[error("the guest is hibernated, so its disks must not be changed")]
+    Found,
+    #[error("the guest's swap is encrypted, so nothing shows whether it is hibernated")]
+    Possible,
 }
 
 /// The root file system of a Linux guest.
@@ -49,25 +60,68 @@ impl Inspection {
         }
         let root = Root { uuid: text(fish, "vfs-uuid", &[&device])?, device };
         text(fish, "mount-ro", &[&root.device, "/"])?;
-        Ok(Self::Linux { root, is_hibernated: is_hibernated(fish)? })
+        Ok(Self::Linux { hibernation: hibernation(fish, &root.device)?, root })
     }
 }
 
-fn is_hibernated(fish: &mut Guestfish) -> Result<bool> {
-    if text(fish, "list-filesystems", &[])?.lines().any(|it| it.ends_with(HIBERNATION_TYPE)) {
-        return Ok(true);
+fn hibernation(fish: &mut Guestfish, root: &str) -> Result<Option<Hibernation>> {
+    let filesystems = text(fish, "list-filesystems", &[])?;
+    if filesystems.lines().any(|it| it.ends_with(HIBERNATION_TYPE)) {
+        return Ok(Some(Hibernation::Found));
     }
+    let mut unread = 0;
     for line in fish.read("/etc/fstab")?.unwrap_or_default().lines() {
-        if let [file, _, "swap", ..] = Vec::from_iter(line.split_whitespace())[..]
-            && is_file(fish, file)?
-            && let Ok(found) =
-                fish.ask("pread", &[file.as_bytes(), b"10", SWAP_SIGNATURE_OFFSET])?
+        let [file, _, "swap", ..] = Vec::from_iter(line.split_whitespace())[..] else { continue };
+        if file.starts_with('#') {
+            continue;
+        }
+        mount_above(fish, root, file)?;
+        if !is_file(fish, file)? {
+            unread += 1;
+        } else if let Ok(found) =
+            fish.ask("pread", &[file.as_bytes(), b"10", SWAP_SIGNATURE_OFFSET])?
             && HIBERNATION_SIGNATURES.iter().any(|it| found.starts_with(it))
         {
-            return Ok(true);
+            return Ok(Some(Hibernation::Found));
         }
     }
-    Ok(false)
+    let crypttab = fish.read("/etc/crypttab")?.unwrap_or_default();
+    Ok(if may_hide_swap(unread, &filesystems, &crypttab) {
+        Some(Hibernation::Possible)
+    } else {
+        None
+    })
+}
+
+/// Mounts the guest's other file systems on the way to `file`, read-only. One that cannot be mounted is left out.
+fn mount_above(fish: &mut Guestfish, root: &str, file: &str) -> Result<()> {
+    let table = text(fish, "inspect-get-mountpoints", &[root])?;
+    let mut mounts = Vec::from_iter(table.lines().filter_map(|line| line.split_once(": ")));
+    mounts.retain(|(at, _)| *at != "/" && Path::new(file).starts_with(at));
+    mounts.sort();
+    for (at, device) in mounts {
+        let _else_unread = fish.ask("mount-ro", &[device.as_bytes(), at.as_bytes()])?;
+    }
+    Ok(())
+}
+
+/// Whether one of the swap areas that are no readable file may be encrypted with a key that outlasts a boot.
+fn may_hide_swap(areas: usize, filesystems: &str, crypttab: &str) -> bool {
+    let mut visible = filesystems.lines().filter(|it| it.ends_with(": swap")).count();
+    // libguestfs may leave a LUKS device out of its list, and cannot recognise one without a header.
+    let mut has_lasting_key = filesystems.contains(": crypto_LUKS");
+    for line in crypttab.lines() {
+        match Vec::from_iter(line.split_whitespace())[..] {
+            [] => {}
+            [name, ..] if name.starts_with('#') => {}
+            [_, _, "/dev/urandom" | "/dev/random", options] if options.contains("swap") => {
+                visible += 1
+            }
+            [_, _, "/dev/urandom" | "/dev/random", ..] => {}
+            _ => has_lasting_key = true,
+        }
+    }
+    has_lasting_key && areas > visible
 }
 
 impl Root {
@@ -149,4 +203,19 @@ fn text(fish: &mut Guestfish, command: &str, arguments: &[&str]) -> Result<Strin
 
 fn failed(why: impl ToString) -> Failure {
     Failure(Status::failed_precondition(why.to_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_swap_behind_a_lasting_key_can_hide_a_hibernation() {
+        let (plain, luks) = ("/dev/sda1: ext4\n/dev/sda2: swap", "/dev/sda2: crypto_LUKS");
+        let (lasting, random) = ("s /dev/sda2 none luks", "# a b\ns /dev/sda2 /dev/urandom swap");
+        assert!(may_hide_swap(1, luks, "") && may_hide_swap(1, "", lasting));
+        assert!(may_hide_swap(2, plain, lasting));
+        assert!(!may_hide_swap(1, plain, lasting) && !may_hide_swap(0, luks, lasting));
+        assert!(!may_hide_swap(1, luks, random) && !may_hide_swap(1, "", ""));
+    }
 }

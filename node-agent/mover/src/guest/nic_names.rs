@@ -45,8 +45,8 @@ fn keep_names(
 ) -> Result<Vec<String>> {
     link.meter.begin("reading the guest's network settings".into(), 0);
     reader.launch(disks.exports.clone(), &disks.sector_bytes)?;
-    let (root, is_hibernated) = match Inspection::of(&mut reader)? {
-        Inspection::Linux { root, is_hibernated } => (root, is_hibernated),
+    let (root, hibernation) = match Inspection::of(&mut reader)? {
+        Inspection::Linux { root, hibernation } => (root, hibernation),
         Inspection::OtherSystem => return Ok(Vec::new()),
         Inspection::NoSystem => {
             return Ok(vec![not_kept("no system was found on the disks, which may be encrypted")]);
@@ -63,8 +63,8 @@ fn keep_names(
         if old_text.is_some() {
             notes.push(format!("{} in the guest already names its NICs", rule::PATH));
         }
-    } else if is_hibernated {
-        notes.push(not_kept("the guest is hibernated, so its disks must not be changed"));
+    } else if let Some(why) = hibernation {
+        notes.push(not_kept(&why.to_string()));
     } else {
         link.check()?;
         link.meter.begin("writing a udev rule for the guest's NICs".into(), 0);

@@ -4,14 +4,15 @@ import { useState } from 'preact/hooks';
 import { lines } from '../../format';
 import { compareNames } from '../../search';
 import { can } from '../../state/session';
-import { Checkbox, FormDialog, Notice, TextArea, useForm } from '../../ui';
+import { Checkbox, FormDialog, Notice, SelectField, TextArea, useForm } from '../../ui';
 import { Secret } from '../shared/secret';
-import { ConvertField, FilesField } from '../vms/import/fields';
+import { FilesField } from '../vms/import/fields';
 import { usePlanning } from '../vms/import/planning';
 import { CutoverReview } from './cutover-review';
 import {
   bellCommands,
   cutoversOf,
+  mappingsOf,
   needsBell,
   NO_OPTIONS,
   subject,
@@ -22,6 +23,12 @@ import {
 import { cutoverPlanner } from './requests';
 
 const KINDS = 'One for each VM, from after its shutdown, with the file name that the list shows';
+
+const DRIVERS = [
+  ['', 'As each import has chosen'],
+  ['convert', 'Install them'],
+  ['no-convert', 'Do not install them'],
+] as const;
 
 export function CutoverWizard({ imports }: { imports: WarmImport[] }) {
   const [options, setOptions] = useState(NO_OPTIONS);
@@ -44,11 +51,18 @@ interface Props {
 }
 
 function SourceStep({ imports, initial, onNext }: Props) {
-  const { values, bind } = useForm({ ...initial, directories: initial.directories.join('\n') });
+  const { values, bind } = useForm({
+    ...initial,
+    directories: initial.directories.join('\n'),
+    networks: Object.entries(initial.networks)
+      .map((it) => it.join('='))
+      .join('\n'),
+  });
   const { plan, progress } = usePlanning();
-  const options = { ...values, directories: lines(values.directories) };
+  const options = { ...values, directories: lines(values.directories), networks: completeMappings(values.networks) };
   const uploaded = imports.filter((it) => needsBell(it, options.directories));
   const next = async () => {
+    mappingsOf(values.networks);
     const planned = await plan(cutoversOf(imports, options), cutoverPlanner(options));
     if (planned) onNext(options, planned);
   };
@@ -77,11 +91,22 @@ function SourceStep({ imports, initial, onNext }: Props) {
         hint="It takes longer. It is needed if the base of a disk has changed, as by a merged checkpoint."
         {...bind('compare')}
       />
-      <ConvertField {...bind('convert')} />
+      <TextArea
+        label="Changed network mappings"
+        rows={2}
+        hint="FROM=TO, one on each line. They add to those of each import, or replace them."
+        {...bind('networks')}
+      />
+      <SelectField
+        label="Virtio drivers"
+        hint="A node needs the package virt-v2v."
+        options={DRIVERS}
+        {...bind('drivers')}
+      />
       {imports.every((it) => can('vm.power', it.pool)) && (
         <Checkbox
           label="Start each VM when it is ready"
-          hint="A start or a driver installation that the import has asked for happens in any case."
+          hint="A start that the import has asked for happens in any case."
           {...bind('start')}
         />
       )}
@@ -92,4 +117,13 @@ function SourceStep({ imports, initial, onNext }: Props) {
       {progress ?? fields}
     </FormDialog>
   );
+}
+
+/** The mappings, or none while a line is still being typed. */
+function completeMappings(text: string): Record<string, string> {
+  try {
+    return mappingsOf(text);
+  } catch {
+    return {};
+  }
 }

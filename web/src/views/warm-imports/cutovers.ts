@@ -1,7 +1,7 @@
 // What the user says about a cutover, and what follows from it for each warm import.
 
 import type { Schema } from '../../api/types';
-import { bytes, plural } from '../../format';
+import { bytes, lines, plural } from '../../format';
 import type { Planned } from '../vms/import/candidates';
 import { checkDirectories, checkFiles, refuse } from '../vms/import/source';
 
@@ -11,7 +11,9 @@ export interface Options {
   files: File[];
   directories: string[];
   compare: boolean;
-  convert: boolean;
+  /** The flag of `bell`; empty for the choice of each import. */
+  drivers: '' | 'convert' | 'no-convert';
+  networks: Record<string, string>;
   start: boolean;
 }
 
@@ -21,7 +23,14 @@ export interface Cutover extends Planned {
   file: File;
 }
 
-export const NO_OPTIONS: Options = { files: [], directories: [], compare: false, convert: false, start: false };
+export const NO_OPTIONS: Options = {
+  files: [],
+  directories: [],
+  compare: false,
+  drivers: '',
+  networks: {},
+  start: false,
+};
 
 export function nameOf({ name }: WarmImport): string {
   return name;
@@ -29,6 +38,18 @@ export function nameOf({ name }: WarmImport): string {
 
 export function subject(imports: WarmImport[]): string {
   return imports.length === 1 && imports[0] ? imports[0].name : plural(imports.length, 'VM');
+}
+
+/** Reads lines of `FROM=TO`. Throws an error that names its field. */
+export function mappingsOf(text: string): Record<string, string> {
+  const pairs: [string, string][] = [];
+  for (const line of lines(text)) {
+    const at = line.lastIndexOf('=');
+    const [from, to] = [line.slice(0, Math.max(at, 0)).trim(), line.slice(at + 1).trim()];
+    if (!from || !to) refuse('networks', `“${line}” is no mapping.`, 'Write it as FROM=TO.');
+    pairs.push([from, to]);
+  }
+  return Object.fromEntries(pairs);
 }
 
 /** Whether only `bell` can read its source. */
@@ -71,7 +92,11 @@ export function bellCommands(imports: WarmImport[], options: Omit<Options, 'dire
     const host = origin?.host || 'the host of the source';
     commands.set(host, `${commands.get(host) ?? 'bell vm cutover'} ${name}`);
   }
-  const flags = (['compare', 'convert', 'start'] as const).filter((it) => options[it]).map((it) => ` --${it}`);
+  const flags = (['compare', 'start'] as const).filter((it) => options[it]).map((it) => ` --${it}`);
+  if (options.drivers) flags.push(` --${options.drivers}`);
+  for (const pair of Object.entries(options.networks)) {
+    flags.push(` --map-network='${pair.join('=').replaceAll("'", "'\\''")}'`);
+  }
   for (const [host, command] of commands) commands.set(host, command + flags.join(''));
   return commands;
 }

@@ -7,7 +7,7 @@ import { readDescription } from '../vms/import/requests';
 import { directoriesFor } from '../vms/import/source';
 import type { Cutover, Options } from './cutovers';
 
-async function requestFor({ copy, file }: Cutover, { directories, compare, convert, start }: Options) {
+async function requestFor({ copy, file }: Cutover, { directories, compare, drivers, networks, start }: Options) {
   return {
     params: { path: { name: copy.name } },
     body: {
@@ -15,7 +15,9 @@ async function requestFor({ copy, file }: Cutover, { directories, compare, conve
       description: await readDescription(file),
       directories: directoriesFor(copy.file_name, directories),
       compare,
-      convert,
+      convert: drivers === 'convert',
+      skips_conversion: drivers === 'no-convert',
+      networks,
       start,
     },
   };
@@ -23,7 +25,7 @@ async function requestFor({ copy, file }: Cutover, { directories, compare, conve
 
 export function cutoverPlanner(options: Options): Planner<Cutover> {
   return {
-    commonFields: ['directories'],
+    commonFields: ['directories', 'networks'],
     plan: (cutover, signal) =>
       withPlan(cutover, signal, async () =>
         ok(api.POST('/warm-imports/{name}/cutover-plan', { ...(await requestFor(cutover, options)), signal })),

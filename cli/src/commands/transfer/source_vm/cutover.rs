@@ -1,10 +1,11 @@
-//! `bell vm cutover`: lists, tests or finishes warm imports.
+//! `bell vm cutover`: lists, tests, finishes or discards warm imports.
 //!
 //! ```text
 //! select -> plan each VM -> refuse, or confirm -> cut over one after the other
 //! ```
 
 mod changes;
+mod discard;
 mod execute;
 mod plan;
 mod test_boot;
@@ -49,6 +50,9 @@ pub async fn cutover(session: &Session<'_>, args: &CutoverArgs) -> Result<(), Fa
         .remedy("omit it, or cut that VM over by itself"));
     }
     let given = plan::Given { args, description, directories, networks };
+    if args.discard {
+        return discard::discard_all(session, &cluster, &given, imports).await;
+    }
     let count = imports.len();
     let mut vms = Vec::new();
     for import in imports {
@@ -119,7 +123,7 @@ fn list(session: &Session<'_>, imports: &[v1::WarmImport]) -> Result<(), Failure
         }
     }
     output.note(&format!(
-        "`bell {}task cancel TASK` discards a copy",
+        "`bell {}vm cutover NAME --discard` deletes a copy",
         cluster_options(session.global)
     ));
     Ok(())

@@ -1,12 +1,14 @@
 //! Imports one planned VM whose source is off.
 
+use std::sync::Arc;
+
 use bellwether_import::Job;
 use bellwether_proto::v1;
 use tonic::Streaming;
 
 use super::local_source::{StoppedDisks, differ};
 use super::plan::Import;
-use super::run;
+use super::run::{self, Uploaded};
 use super::wave::Planned;
 use crate::client::{Cluster, Transfers};
 use crate::commands::Session;
@@ -54,21 +56,21 @@ pub async fn begin_in_place(
     cluster.change(what, &Subject::Cluster, call).await
 }
 
-/// Returns the task that creates the VM.
 async fn upload(
     local: &mut Local<'_>,
     cluster: &Cluster,
     request: v1::VmImportRequest,
     import: &Import,
     planned: &[v1::FoundDisk],
-) -> Result<u64, Failure> {
+) -> Result<Uploaded, Failure> {
     let source = import.source.clone();
-    let disks = local.run(move |job: &Job| StoppedDisks::open(job, &source)).await?;
+    let disks = Arc::new(local.run(move |job: &Job| StoppedDisks::open(job, &source)).await?);
     if differ(planned, &disks.found) {
         return Err(run::disks_changed(local));
     }
     let name = request.name.clone();
     let bytes = disks.found.iter().map(|disk| disk.bytes).fold(0, u64::saturating_add);
     let destination = Destination::for_source_vm(cluster, request, disks.versions());
-    Ok(destination.upload(local, &name, disks, bytes).await?.task)
+    let task = destination.upload(local, &name, Arc::clone(&disks), bytes).await?.task;
+    Ok(Uploaded { task, disks })
 }

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 
 use super::wave::{Planned, sentence};
 use crate::commands::Session;
-use crate::commands::transfer::contents::Contents;
+use crate::commands::transfer::contents::{Contents, read_in_turn};
 use crate::commands::work::Local;
 use crate::exit::Failure;
 
@@ -179,21 +179,13 @@ impl Contents for StoppedDisks {
         offset: u64,
         visit: Visit<'_>,
     ) -> Result<ControlFlow<()>, Error> {
-        let mut start: u64 = 0;
-        for (index, disk) in self.found.iter().enumerate() {
-            let end = start.saturating_add(disk.bytes);
-            if end > offset
-                && self
-                    .files
-                    .lock()
-                    .read(job, index, |at, data| visit(start + at, data))?
-                    .is_break()
-            {
-                return Ok(ControlFlow::Break(()));
-            }
-            start = end;
+        let sizes = Vec::from_iter(self.found.iter().map(|disk| disk.bytes));
+        let flow = read_in_turn(&sizes, offset, visit, |index, _, visit| {
+            self.files.lock().read(job, index, visit)
+        })?;
+        if flow.is_continue() {
+            self.check_unchanged()?;
         }
-        self.check_unchanged()?;
-        Ok(ControlFlow::Continue(()))
+        Ok(flow)
     }
 }

@@ -1,22 +1,37 @@
 //! Works on the planned VMs one after the other, and reports the outcome for each.
 
+use std::sync::Arc;
+use std::time::Duration;
+
+use bellwether_import::Error;
 use bellwether_proto::v1;
 use serde_json::json;
-use tokio::time::Instant;
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep};
 use tonic::{Status, Streaming};
 
-use super::local_source::LocalSource;
+use super::local_source::{LocalSource, StoppedDisks};
 use super::wave::{Action, Planned};
 use crate::client::Cluster;
 use crate::command_line::cluster_options;
 use crate::commands::transfer::appliance::follow_upload;
 use crate::commands::vm::batch::{self, Report};
 use crate::commands::work::{
-    self, Follower, Interrupt, Local, OnInterrupt, outcome_unknown, stream_failure, unfinished,
+    self, Follower, Interrupt, Local, OnInterrupt, cancel_task, outcome_unknown, stream_failure,
+    unfinished,
 };
 use crate::commands::{Session, check_tasks};
 use crate::exit::{Exit, Failure, Subject};
 use crate::output::escape;
+
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A complete upload of a source's disks or changes.
+pub struct Uploaded {
+    /// The task that creates the VM.
+    pub task: u64,
+    pub disks: Arc<StoppedDisks>,
+}
 
 /// A failure does not stop the rest, but a signal or the timeout does.
 pub async fn each<T>(
@@ -166,17 +181,56 @@ pub async fn follow_request(
     Ok(v1::WorkProgress { task: begun_task(session, what, stream).await?, ..Default::default() })
 }
 
-/// Follows the task of a complete upload, unless the command has `--detach`.
+/// Follows the task of a complete upload, unless the command has `--detach`. The source's disks stay locked meanwhile.
+/// If the source starts all the same, the task is cancelled.
 pub async fn follow_task(
     session: &Session<'_>,
     cluster: &Cluster,
     what: &str,
-    task: u64,
+    Uploaded { task, disks }: Uploaded,
 ) -> Result<v1::WorkProgress, Failure> {
     if session.global.detach {
         return Ok(v1::WorkProgress { task, ..Default::default() });
     }
-    follow_upload(session, cluster, what, task).await
+    let (cause, is_created) = tokio::select! {
+        done = follow_upload(session, cluster, what, task) => {
+            let done = done?;
+            let Some(cause) = why_outdated(&disks).await else { return Ok(done) };
+            (cause, true)
+        }
+        cause = until_outdated(&disks) => {
+            session.signals.defer(Interrupt::new(session)?);
+            match cancel_task(cluster, task).await {
+                Ok(ended) => (cause, ended.outcome == "done"),
+                Err(unfinished) => return Err(unfinished.details([cause])),
+            }
+        }
+    };
+    Err(if is_created {
+        Failure::new(Exit::Unknown, format!("the VM was created, but {cause}"))
+            .remedy("never run both; stop the source, or delete the VM and import it again")
+    } else {
+        Failure::new(Exit::Refused, format!("cannot {what}: {cause}"))
+            .remedy("shut the source down, keep it off, and repeat the command")
+    })
+}
+
+/// Why the uploaded data may no longer be that of the source.
+async fn why_outdated(disks: &Arc<StoppedDisks>) -> Option<String> {
+    let disks = Arc::clone(disks);
+    match spawn_blocking(move || disks.check_unchanged()).await {
+        Ok(Err(error @ Error::SourceRuns { .. })) => Some(error.to_string()),
+        _ => None,
+    }
+}
+
+async fn until_outdated(disks: &Arc<StoppedDisks>) -> String {
+    loop {
+        sleep(WATCH_INTERVAL).await;
+        if let Some(cause) = why_outdated(disks).await {
+            return cause;
+        }
+    }
 }
 
 /// Reads the replies to a request with `detach`, and returns its task.

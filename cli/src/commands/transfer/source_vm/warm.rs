@@ -34,42 +34,43 @@ pub async fn copy(session: &Session<'_>, cluster: &Cluster, vm: &Planned<Import>
         );
     }
     let what = format!("copy VM {}", vm.label());
-    let task = match begin(session, cluster, &what, vm).await {
-        Ok(task) => task,
+    let (task, marks) = match begin(session, cluster, &what, vm).await {
+        Ok(begun) => begun,
         Err(failure) => return run::failed(WARM_IMPORT, vm, failure),
     };
     if session.global.detach {
         return run::report(vm, &with_task(task), &format!("copying in task {task}"), None);
     }
     if let Err(failure) = warm_copies::wait_until_copied(session, cluster, &what, task).await {
+        remove_unused_bitmaps(session, cluster, &vm.work.source, marks).await;
         return run::failed(WARM_IMPORT, vm, failure);
     }
     let bell = format!("bell {}", cluster_options(session.global));
     let name = vm.label();
     session.output.note(&escape(&format!(
         "{name}: test the copy with `{bell}vm cutover {name} --test`; then shut the source down, and run \
-         `{bell}vm cutover {name}`. `{bell}task cancel {task}` discards the copy"
+         `{bell}vm cutover {name}`. `{bell}vm cutover {name} --discard` deletes the copy"
     )));
     run::report(vm, &with_task(task), "copied, waiting for the cutover", None)
 }
 
-/// Returns the task, once that needs nothing more from this machine.
+/// Returns the task, once that needs nothing more from this machine, and the marks of an upload.
 async fn begin(
     session: &Session<'_>,
     cluster: &Cluster,
     what: &str,
     vm: &Planned<Import>,
-) -> Result<u64, Failure> {
+) -> Result<(u64, Vec<v1::CopyMark>), Failure> {
     let request = execute::request(session, vm);
     if vm.uploaded.is_some() {
         return upload(session, cluster, what, request, &vm.work).await;
     }
     if let Some(begun) = &vm.work.begun {
-        return Ok(begun.task);
+        return Ok((begun.task, Vec::new()));
     }
     let request = v1::VmImportRequest { detach: true, ..request };
     let stream = execute::begin_in_place(cluster, what, &request).await?;
-    run::begun_task(session, what, stream).await
+    Ok((run::begun_task(session, what, stream).await?, Vec::new()))
 }
 
 async fn upload(
@@ -78,7 +79,7 @@ async fn upload(
     what: &str,
     mut request: v1::VmImportRequest,
     import: &Import,
-) -> Result<u64, Failure> {
+) -> Result<(u64, Vec<v1::CopyMark>), Failure> {
     let described = request.source.get_or_insert_default();
     let (source, begun) = (import.source.clone(), import.begun.clone());
     // A signal waits for the upload. Here it would lose the names of bitmaps that must be removed.
@@ -95,9 +96,9 @@ async fn upload(
     let sent = destination.upload(&mut local, &name, contents, bytes).await;
     local.finish();
     if sent.is_err() {
-        remove_unused_bitmaps(session, cluster, &import.source, marks).await;
+        remove_unused_bitmaps(session, cluster, &import.source, marks.clone()).await;
     }
-    Ok(sent?.task)
+    Ok((sent?.task, marks))
 }
 
 /// Opens the disks, and marks them unless the copy has begun.
@@ -115,18 +116,29 @@ fn open_marked(
     Ok((disks, begun.marks))
 }
 
-/// After a failed upload, removes its bitmaps unless the cluster may still have a copy that needs them.
+/// After a failure, removes its bitmaps unless the cluster may still have a copy that needs them.
 async fn remove_unused_bitmaps(
     session: &Session<'_>,
     cluster: &Cluster,
     source: &LocalSource,
+    marks: Vec<v1::CopyMark>,
+) {
+    let Some(first) = marks.iter().find(|mark| !mark.bitmap.is_empty()) else { return };
+    let imports = warm_copies::list(&cluster.without_deadline()).await;
+    if imports.is_ok_and(|all| !all.iter().any(|it| it.marks.contains(first))) {
+        remove_bitmaps(session, source, marks).await;
+    }
+}
+
+/// Removes the bitmaps of a copy that is gone. That needs the source's QEMU; without it, this says how.
+pub async fn remove_bitmaps(
+    session: &Session<'_>,
+    source: &LocalSource,
     mut marks: Vec<v1::CopyMark>,
 ) {
     marks.retain(|mark| !mark.bitmap.is_empty());
-    let Some(first) = marks.first() else { return };
-    match warm_copies::list(&cluster.without_deadline()).await {
-        Ok(imports) if !imports.iter().any(|it| it.marks.contains(first)) => {}
-        _ => return,
+    if marks.is_empty() {
+        return;
     }
     let names = Vec::from_iter(marks.iter().map(|mark| mark.bitmap.as_str())).join(", ");
     let removed = source.examine(session, move |source, job| remove_marks(job, source, &marks));

@@ -13,12 +13,12 @@ use bellwether_proto::v1;
 use parking_lot::Mutex;
 
 use super::local_source::LocalSource;
-use crate::commands::transfer::contents::{Contents, trim};
+use crate::commands::transfer::contents::{Contents, read_in_turn, trim};
 
-/// How long a QEMU that has exited gets to come back. Reading the files locks them, which keeps it from starting.
-const RESTART_TIMEOUT: Duration = Duration::from_secs(15);
-const RESTART_POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// How often QEMU may end while the copy of a disk makes no progress.
+/// How long a QEMU may take to start or to exit. Meanwhile neither it nor its files can be read.
+const REOPEN_TIMEOUT: Duration = Duration::from_secs(60);
+const REOPEN_INTERVAL: Duration = Duration::from_millis(250);
+/// How often QEMU may start or end while the copy of a disk makes no progress.
 const RESTARTS_MAX: usize = 5;
 
 pub struct WarmDisks {
@@ -111,7 +111,7 @@ impl WarmDisks {
     ) -> Result<ControlFlow<()>, Error> {
         match &self.reader {
             Reader::Live(live) => live.read(job, index, from, visit),
-            Reader::Files(files) => files.read(job, index, visit),
+            Reader::Files(files) => files.read_until_started(job, index, from, visit),
         }
     }
 }
@@ -147,7 +147,7 @@ impl WarmContents {
         Self { source, sizes: disks.sizes(), marks, disks: Mutex::new(disks) }
     }
 
-    /// Reads a disk from the offset `from` on, across restarts of QEMU.
+    /// Reads a disk from the offset `from` on, while the source starts and stops.
     fn read_disk(
         &self,
         job: &Job,
@@ -167,36 +167,36 @@ impl WarmContents {
                 visit(at, data)
             });
             restarts = if reached > from { 1 } else { restarts + 1 };
-            if !matches!(outcome, Err(Error::QemuEnded)) || restarts > RESTARTS_MAX {
-                return outcome;
-            }
+            let step = match outcome {
+                _ if restarts > RESTARTS_MAX => return outcome,
+                Err(Error::QemuEnded) => "the source's QEMU has ended",
+                Err(Error::SourceRuns { .. }) => "the source has started",
+                _ => return outcome,
+            };
             from = reached;
-            *disks = self.reopen(job)?;
+            *disks = self.reopen(job, step)?;
         }
     }
 
-    /// Opens the disks after QEMU has ended.
-    fn reopen(&self, job: &Job) -> Result<WarmDisks, Error> {
-        let deadline = Instant::now() + RESTART_TIMEOUT;
+    /// Opens the disks after QEMU has started or ended.
+    fn reopen(&self, job: &Job, step: &str) -> Result<WarmDisks, Error> {
+        let deadline = Instant::now() + REOPEN_TIMEOUT;
         loop {
-            job.report("the source's QEMU has ended; waiting for it to restart", 0, 0)?;
-            let is_late = Instant::now() >= deadline;
+            job.report(step, 0, 0)?;
             let state = self.source.status().state;
-            if is_late || matches!(state, State::Running(_)) {
-                let opened = WarmDisks::open(job, &self.source, state).and_then(|disks| {
-                    disks.check_resumable(&self.sizes, &self.marks)?;
-                    Ok(disks)
-                });
-                // A QEMU that is starting or exiting may fail in any way.
-                if opened.is_ok() || is_late {
-                    return opened;
-                }
+            let opened = WarmDisks::open(job, &self.source, state).and_then(|disks| {
+                disks.check_resumable(&self.sizes, &self.marks)?;
+                Ok(disks)
+            });
+            // A QEMU that is starting or exiting may fail in any way.
+            if opened.is_ok() || Instant::now() >= deadline {
+                return opened;
             }
             #[expect(
                 clippy::disallowed_methods,
                 reason = "nothing announces that a QEMU has started"
             )]
-            std::thread::sleep(RESTART_POLL_INTERVAL);
+            std::thread::sleep(REOPEN_INTERVAL);
         }
     }
 }
@@ -209,22 +209,8 @@ impl Contents for WarmContents {
         offset: u64,
         visit: Visit<'_>,
     ) -> Result<ControlFlow<()>, Error> {
-        let mut start: u64 = 0;
-        for (index, bytes) in self.sizes.iter().enumerate() {
-            let end = start.saturating_add(*bytes);
-            let from = offset.saturating_sub(start);
-            if end > offset
-                && self
-                    .read_disk(job, index, from, &mut |at, data| visit(start + at, data))?
-                    .is_break()
-            {
-                return Ok(ControlFlow::Break(()));
-            }
-            start = end;
-        }
-        if let Reader::Files(files) = &self.disks.lock().reader {
-            files.check_unchanged()?;
-        }
-        Ok(ControlFlow::Continue(()))
+        read_in_turn(&self.sizes, offset, visit, |index, from, visit| {
+            self.read_disk(job, index, from, visit)
+        })
     }
 }

@@ -10,7 +10,7 @@ use crate::command::{Change, Command, Outcome, Rejection};
 use crate::state::{Level, State};
 use crate::tasks::cancel::apply::{ENDED, refused};
 use crate::tasks::cancel::cancelled_by;
-use crate::tasks::exclusion::{Rule, with_remedy};
+use crate::tasks::exclusion::Rule;
 use crate::tasks::task::append_to_log;
 use crate::tasks::work::{Operation, RESULT, RUNNING_MAX, Target, Work, WorkChange, WorkStep};
 use crate::version::TASKS;
@@ -101,8 +101,7 @@ impl State {
                 // request's client has gone.
                 if self.version >= TASKS {
                     if let Some(obstacle) = self.obstacle(&work, Rule::Refused, []) {
-                        let text = with_remedy(&obstacle.text, obstacle.task);
-                        return Err(Rejection::conflict(text));
+                        return Err(Rejection::conflict(obstacle.message()));
                     }
                     self.check_targets(&work)?;
                 }

@@ -20,7 +20,12 @@ use crate::storage::disk_move::DiskMove;
 
 /// The most tags of one VM. The same limit applies to its key-value pairs for the guest.
 pub const PAIRS_MAX: usize = 64;
-const KEY_LEN_MAX: usize = 63;
+pub const KEY_LEN_MAX: usize = 63;
+
+/// Whether the key of a tag or a pair may have this character.
+pub fn is_key_character(character: char) -> bool {
+    character.is_ascii_alphanumeric() || "-_./".contains(character)
+}
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Profile {
@@ -263,8 +268,7 @@ fn change_pairs(
 ) -> Result<(), Rejection> {
     pairs.retain(|key, _| !remove.contains(key));
     for (key, value) in set {
-        let is_plain = |it: char| it.is_ascii_alphanumeric() || "-_./".contains(it);
-        if key.is_empty() || key.len() > KEY_LEN_MAX || !key.chars().all(is_plain) {
+        if key.is_empty() || key.len() > KEY_LEN_MAX || !key.chars().all(is_key_character) {
             return Err(Rejection::invalid(format!(
                 "`{}` is not a valid {what} key: use 1 to {KEY_LEN_MAX} letters, digits and -_./",
                 excerpt(&key)

@@ -15,6 +15,7 @@ use std::fmt::Write;
 use std::iter::successors;
 use std::ops::ControlFlow;
 use std::path::PathBuf;
+use std::slice;
 use std::sync::{Arc, OnceLock};
 
 use bellwether_image::vhdx::Vhdx;
@@ -24,13 +25,14 @@ use ring::digest::{Context, SHA256};
 
 use self::lookup::Lookup;
 pub use self::running::RunningDisk;
-pub use self::warm::Changes;
 use self::warm::Purpose;
+pub use self::warm::{Changes, warm_update};
 use self::watch::Watched;
 use crate::chain::{Layer, Reference, Survey};
-use crate::{Companions, Error, Format, Image, Job, Source, for_each_extent};
+use crate::{Companions, Error, Format, Image, Job, Source, for_each_extent_in};
 
-/// The open disks of a VM. While this exists, QEMU cannot open them for writing, if their file system has locks.
+/// The open disks of a VM. Unless they are open for a warm copy, QEMU cannot open them for writing while this exists,
+/// if their file system has locks.
 pub struct SourceDisks {
     vm_name: String,
     purpose: Purpose,
@@ -47,6 +49,7 @@ struct Disk {
     warnings: Vec<String>,
     /// Whether `top` is the `SourceDisk.frozen_file`.
     is_frozen: bool,
+    is_locked: bool,
     /// The raw copy of a disk that only `qemu-img` can read.
     converted: OnceLock<Source>,
 }
@@ -76,8 +79,7 @@ impl SourceDisks {
         let mut disks: Vec<Disk> = Vec::new();
         for (described, top) in vm.disks.iter().zip(tops) {
             vmware::check_stopped(&top.path(), &vm.name)?;
-            let mut disk = Disk::open(job, described, top, &mut lookup)?;
-            disk.is_frozen = purpose.reads_frozen(described);
+            let disk = Disk::open(job, described, top, &mut lookup, purpose)?;
             if !disk.is_frozen {
                 checkpoints::check_newest(&disk.files)?;
             }
@@ -102,6 +104,7 @@ impl SourceDisks {
     /// Sentences for `SourceVm.warnings`.
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::from_iter(self.disks.iter().flat_map(|disk| disk.warnings.clone()));
+        warnings.extend(self.check_no_overlays().err().map(|error| error.to_string()));
         for disk in self.disks.iter().filter(|disk| disk.has_block_device()) {
             warnings.push(format!(
                 "{} is on a block device, where writes during the import go unnoticed; make sure that the VM is off \
@@ -112,14 +115,19 @@ impl SourceDisks {
         warnings
     }
 
-    /// Reads a disk as [`for_each_extent`] does. After the last extent, does [`Self::check_unchanged`].
+    /// Fails if a qcow2 image beside a disk is an overlay of it, and is newer.
+    pub fn check_no_overlays(&self) -> Result<(), Error> {
+        self.disks.iter().try_for_each(|disk| checkpoints::check_no_overlay(&disk.files))
+    }
+
+    /// Reads a disk as [`crate::for_each_extent`] does. After the last extent, does [`Self::check_unchanged`].
     pub fn read(
         &self,
         job: &Job,
         index: usize,
         visit: impl FnMut(u64, &[u8]) -> ControlFlow<()>,
     ) -> Result<ControlFlow<()>, Error> {
-        self.checked(self.disk(index)?.read(job, visit))
+        self.checked(self.disk(index)?.read(job, 0, visit))
     }
 
     /// Fails with [`Error::SourceRuns`] if a file of any disk has changed since it was opened, or if the source may have
@@ -152,13 +160,15 @@ impl Disk {
         described: &v1::SourceDisk,
         top: Image,
         lookup: &mut Lookup,
+        purpose: Purpose,
     ) -> Result<Self, Error> {
+        let is_locked = matches!(purpose, Purpose::Whole);
         let format = given_format(described, &top)?;
         let top = Arc::new(top);
-        let mut files = vec![Watched::new(Arc::clone(&top), true)?];
+        let mut files = vec![Watched::new(Arc::clone(&top), true, is_locked)?];
         let mut find = |reference: &Reference<'_>| {
             let image = Arc::new(lookup.follow(reference)?);
-            files.push(Watched::new(Arc::clone(&image), reference.is_top)?);
+            files.push(Watched::new(Arc::clone(&image), reference.is_top, is_locked)?);
             Ok(image)
         };
         let mut survey = Survey::new(job, &mut find);
@@ -171,7 +181,8 @@ impl Disk {
             companions,
             files,
             warnings,
-            is_frozen: false,
+            is_frozen: purpose.reads_frozen(described),
+            is_locked,
             converted: OnceLock::new(),
         })
     }
@@ -240,12 +251,14 @@ impl Disk {
     fn read(
         &self,
         job: &Job,
+        from: u64,
         visit: impl FnMut(u64, &[u8]) -> ControlFlow<()>,
     ) -> Result<ControlFlow<()>, Error> {
-        let step = format!("reading {}", self.top.name);
+        let (step, rest) = (format!("reading {}", self.top.name), from..self.layer.bytes);
+        let rest = slice::from_ref(&rest);
         match &self.layer.source {
-            Some(source) => for_each_extent(job, &step, source, visit),
-            None => for_each_extent(job, &step, &self.convert(job)?, visit),
+            Some(source) => for_each_extent_in(job, &step, source, rest, visit),
+            None => for_each_extent_in(job, &step, &self.convert(job)?, rest, visit),
         }
     }
 
@@ -259,7 +272,8 @@ impl Disk {
     }
 
     fn convert(&self, job: &Job) -> Result<Source, Error> {
-        let raw = self.top.to_raw(job, Some(self.layer.format), &self.companions)?;
+        let raw =
+            self.top.to_raw_with(job, Some(self.layer.format), &self.companions, self.is_locked)?;
         if raw.bytes() != self.layer.bytes {
             return Err(self.top.invalid(format!(
                 "has {} bytes by its header, but {} for qemu-img; convert it to another format first",

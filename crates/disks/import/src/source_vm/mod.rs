@@ -19,7 +19,7 @@ use std::path::Path;
 use bellwether_input::has_extension;
 use bellwether_proto::v1;
 
-pub use self::disks::{Changes, RunningDisk, SourceDisks};
+pub use self::disks::{Changes, RunningDisk, SourceDisks, warm_update};
 use crate::Error;
 
 /// The size of the largest description.

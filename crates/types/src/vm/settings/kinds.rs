@@ -8,7 +8,7 @@ use crate::size::parse_memory_mib;
 use crate::vm::{Display, Firmware};
 use crate::{Arbiter, CpuModel, Failback, PreCopy, RestartLimit, RestartPolicy, duration};
 
-const LINE_BYTES_MAX: usize = 1_024;
+pub const LINE_BYTES_MAX: usize = 1_024;
 
 type Parsed = Result<Value, SettingError>;
 

@@ -17,7 +17,7 @@ mod values;
 use std::fmt;
 
 pub use self::holder::{Field, Holder};
-pub use self::kinds::{Kind, Shape, check_line};
+pub use self::kinds::{Kind, LINE_BYTES_MAX, Shape, check_line};
 pub use self::values::{Assignment, Difference, Value, Values};
 use crate::text::excerpt;
 

@@ -77,6 +77,6 @@ export function directoriesFor(fileName: string, directories: string[]): string[
   return [...directories, ...below].slice(0, DIRECTORIES_MAX);
 }
 
-export function refuse(field: keyof Source, message: string, remedy: string): never {
+export function refuse(field: keyof Source | 'networks', message: string, remedy: string): never {
   throw new ApiError('invalid_argument', message, remedy, field);
 }

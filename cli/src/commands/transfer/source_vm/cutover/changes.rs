@@ -5,8 +5,8 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bellwether_import::changes::{ChangeSet, Ranges};
-use bellwether_import::source_vm::Changes;
 use bellwether_import::source_vm::qemu::{BitmapChanges, Host};
+use bellwether_import::source_vm::{Changes, warm_update};
 use bellwether_import::{Error, Job, Visit};
 use bellwether_proto::v1;
 use tokio::sync::mpsc;
@@ -35,28 +35,19 @@ impl SourceChanges {
         compares: bool,
     ) -> Result<Self, Error> {
         let disks = StoppedDisks::open(job, source)?;
-        let why_compare = if compares {
-            "that was asked for"
-        } else if import.revision > 0 {
-            "an earlier cutover has written to the copy"
-        } else {
-            ""
-        };
-        let update = v1::WarmUpdate {
-            marks: import.marks.clone(),
-            why_compare: why_compare.into(),
-            ignores_base: compares,
-        };
+        let update = warm_update(&import.marks, import.revision, compares);
         let mut changes = disks.files.lock().changes(job, &update)?;
         for (index, of_disk) in changes.iter_mut().enumerate() {
             let found = &disks.found[index];
             let is_listed = of_disk.ranges.is_some() || of_disk.may_use_bitmap;
             if is_listed && import.disk_bytes.get(index) != Some(&found.bytes) {
-                *of_disk = comparison(found, "its size has changed".into());
+                *of_disk = Changes::compared(found, "its size has changed");
             } else if of_disk.may_use_bitmap {
                 let (files, mark) = (disks.files.lock(), &import.marks[index]);
-                let read = Host::default().read_bitmap(job, &files, index, mark)?;
-                *of_disk = by_bitmap(found, read);
+                *of_disk = match Host::default().read_bitmap(job, &files, index, mark)? {
+                    BitmapChanges::Dirty(ranges) => Changes::listed("bitmap", ranges),
+                    BitmapChanges::Compare(why) => Changes::compared(found, &why),
+                };
             }
         }
         Ok(Self { disks: Arc::new(disks), changes })
@@ -87,22 +78,6 @@ impl SourceChanges {
         }
         Ok(ChangedBlocks { disks: self.disks, set: ChangeSet::new(all) })
     }
-}
-
-fn comparison(disk: &v1::FoundDisk, why: String) -> Changes {
-    let bytes = disk.stored_bytes.min(disk.bytes);
-    let report = v1::DiskChanges { method: "compare".into(), bytes, why };
-    Changes { report, ranges: None, may_use_bitmap: false }
-}
-
-fn by_bitmap(disk: &v1::FoundDisk, read: BitmapChanges) -> Changes {
-    let ranges = match read {
-        BitmapChanges::Dirty(ranges) => ranges,
-        BitmapChanges::Compare(why) => return comparison(disk, why),
-    };
-    let report =
-        v1::DiskChanges { method: "bitmap".into(), bytes: ranges.bytes(), why: String::new() };
-    Changes { report, ranges: Some(ranges), may_use_bitmap: false }
 }
 
 /// Hashes a disk here while a node hashes its copy.

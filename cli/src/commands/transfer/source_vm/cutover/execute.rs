@@ -1,5 +1,7 @@
 //! Cuts one planned VM over.
 
+use std::sync::Arc;
+
 use bellwether_proto::v1;
 
 use super::CUTOVER;
@@ -8,7 +10,7 @@ use super::plan::Cutover;
 use crate::client::{Cluster, Transfers};
 use crate::commands::Session;
 use crate::commands::transfer::source_vm::local_source::differ;
-use crate::commands::transfer::source_vm::run;
+use crate::commands::transfer::source_vm::run::{self, Uploaded};
 use crate::commands::transfer::source_vm::wave::Planned;
 use crate::commands::transfer::upload::Destination;
 use crate::commands::vm::batch::Report;
@@ -48,14 +50,13 @@ async fn bring_changes(
     run::follow_request(session, cluster, &what, stream).await
 }
 
-/// Returns the task that applies the changes and creates the VM.
 async fn upload(
     local: &mut Local<'_>,
     cluster: &Cluster,
     vm: &Planned<Cutover>,
     mut request: v1::CutoverRequest,
     plan: &mut v1::VmImportPlan,
-) -> Result<u64, Failure> {
+) -> Result<Uploaded, Failure> {
     let cutover = &vm.work;
     let changes = match cutover.opened.take() {
         Some(changes) => changes,
@@ -73,11 +74,13 @@ async fn upload(
     note_changes(local.output, plan);
     request.uploaded = Some(summary);
     let name = &cutover.import.name;
+    let disks = Arc::clone(&changes.disks);
     let blocks = changes.into_set(local, cluster, name).await?;
     let file_name = &cutover.import.file_name;
     let destination = Destination::for_cutover(cluster, request, file_name, blocks.fingerprint());
     let bytes = blocks.bytes();
-    Ok(destination.upload(local, name, blocks, bytes).await?.task)
+    let task = destination.upload(local, name, blocks, bytes).await?.task;
+    Ok(Uploaded { task, disks })
 }
 
 fn note_changes(output: &Output, plan: &v1::VmImportPlan) {

@@ -3,6 +3,7 @@
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, UNIX_EPOCH};
 
 use bellwether_import::Job;
 use bellwether_import::source_vm::qemu::Status;
@@ -75,7 +76,7 @@ pub async fn plan(
     require_off(&mut vm, &status);
     let is_dump = vm.work.import.product == "libvirt" && given.description.is_none();
     if is_dump && status.description.is_none() && why_stored.is_none() {
-        vm.warn(format!("libvirt cannot be asked here, so `{}` must be a present dump", vm.file));
+        vm.check_dump();
     }
     if let Some(why) = why_stored {
         vm.plan.blockers.clear();
@@ -84,7 +85,7 @@ pub async fn plan(
     Ok(vm)
 }
 
-fn new_cutover(given: &Given<'_>, import: v1::WarmImport) -> Planned<Cutover> {
+pub fn new_cutover(given: &Given<'_>, import: v1::WarmImport) -> Planned<Cutover> {
     let origin = import.origin.clone().unwrap_or_default();
     let request = v1::CutoverRequest {
         name: import.name.clone(),
@@ -168,7 +169,7 @@ fn why_impossible(given: &Given<'_>, import: &v1::WarmImport) -> Option<String> 
 
 impl Planned<Cutover> {
     /// Reads the description that was given, or else the file of the import. If there is none, returns why.
-    fn read_description(&mut self, given: &Given<'_>) -> Option<String> {
+    pub fn read_description(&mut self, given: &Given<'_>) -> Option<String> {
         let bytes = match &given.description {
             Some(description) => description.bytes.clone(),
             None if self.file.is_empty() => return Some("The import has recorded no file".into()),
@@ -179,6 +180,21 @@ impl Planned<Cutover> {
         };
         self.describe(bytes);
         None
+    }
+
+    /// An old dump does not name the overlay of a later snapshot, whose data the cutover would then miss.
+    fn check_dump(&mut self) {
+        let begun = UNIX_EPOCH + Duration::from_millis(self.work.import.begun_at_ms);
+        let written = Path::new(&self.file).metadata().and_then(|it| it.modified());
+        let file = excerpt(&self.file);
+        if written.is_ok_and(|it| it > begun) {
+            self.warn(format!("libvirt cannot be asked here, so `{file}` must be a present dump"));
+        } else {
+            self.block(format!(
+                "libvirt cannot be asked here, and `{file}` is older than the copy; after the shutdown, replace it by \
+                 a new dump with `virsh dumpxml`, or confirm this one with --description"
+            ));
+        }
     }
 
     fn describe(&mut self, description: Vec<u8>) {

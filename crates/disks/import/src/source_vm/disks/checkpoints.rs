@@ -26,7 +26,7 @@ pub(super) fn check_newest(files: &[Watched]) -> Result<(), Error> {
     })
 }
 
-/// The same for an external snapshot of QEMU. Only a cutover checks this, because a template has overlays too.
+/// The same for an external snapshot of QEMU. That only warns a copy, because a template has overlays too.
 pub(super) fn check_no_overlay(files: &[Watched]) -> Result<(), Error> {
     let Some(path) = files.first().map(|top| top.image.path()) else { return Ok(()) };
     refuse_newer(files, "snapshot", |other| {

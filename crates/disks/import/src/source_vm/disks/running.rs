@@ -31,7 +31,7 @@ impl RunningDisk {
         let mut files = Vec::new();
         let mut find = |reference: &Reference<'_>| {
             let image = Arc::new(lookup.follow(reference)?);
-            files.push(Watched::new(Arc::clone(&image), false)?);
+            files.push(Watched::new(Arc::clone(&image), false, false)?);
             Ok(image)
         };
         let mut survey = Survey::new(job, &mut find);

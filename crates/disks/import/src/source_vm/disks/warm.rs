@@ -7,9 +7,10 @@ use std::path::PathBuf;
 use bellwether_proto::v1;
 use bellwether_types::text::excerpt;
 
-use super::{Disk, SourceDisks, checkpoints};
+use super::watch::Watched;
+use super::{Disk, SourceDisks};
 use crate::changes::{self, Ranges};
-use crate::{Error, Job, for_each_extent_in};
+use crate::{Error, Job, Visit, for_each_extent_in};
 
 const EXPORT_WARM: &str =
     "describe it with `Export-BellwetherVm.ps1 -Warm`, and keep the checkpoint that this takes";
@@ -51,8 +52,42 @@ pub struct Changes {
     pub may_use_bitmap: bool,
 }
 
+impl Changes {
+    /// Those of a disk whose blocks must all be compared.
+    pub fn compared(disk: &v1::FoundDisk, why: &str) -> Self {
+        let bytes = disk.stored_bytes.min(disk.bytes);
+        let report = v1::DiskChanges { method: "compare".into(), bytes, why: why.into() };
+        Self { report, ranges: None, may_use_bitmap: false }
+    }
+
+    /// Those that `method` has found without reading the disk.
+    pub fn listed(method: &str, ranges: Ranges) -> Self {
+        let report =
+            v1::DiskChanges { method: method.into(), bytes: ranges.bytes(), why: String::new() };
+        Self { report, ranges: Some(ranges), may_use_bitmap: false }
+    }
+}
+
+/// The update of a copy with these marks, to which `revision` earlier cutovers have written. `compares` is the user's
+/// wish.
+pub fn warm_update(marks: &[v1::CopyMark], revision: u32, compares: bool) -> v1::WarmUpdate {
+    let why_compare = if compares {
+        "that was asked for"
+    } else if revision > 0 {
+        "an earlier cutover has written to the copy"
+    } else {
+        ""
+    };
+    v1::WarmUpdate {
+        marks: marks.to_vec(),
+        why_compare: why_compare.into(),
+        ignores_base: compares,
+    }
+}
+
 impl SourceDisks {
     /// Like [`Self::open`], but takes the `frozen_file` of each disk that has one. The file above it is never touched.
+    /// It takes no locks, so the source can start at any time.
     pub fn open_warm(job: &Job, vm: &v1::SourceVm, directories: &[PathBuf]) -> Result<Self, Error> {
         let remedy = match vm.product.as_str() {
             "hyperv" => EXPORT_WARM,
@@ -92,9 +127,9 @@ impl SourceDisks {
             );
             return Err(Error::invalid(&self.vm_name, reason));
         }
+        self.check_no_overlays()?;
         let mut changes = Vec::new();
         for (disk, mark) in self.disks.iter().zip(&update.marks) {
-            checkpoints::check_no_overlay(&disk.files)?;
             changes.push(disk.changes(job, mark, update)?);
         }
         Ok(changes)
@@ -115,6 +150,25 @@ impl SourceDisks {
         let step = format!("reading the changes of {}", disk.top.name);
         let source = disk.source(job);
         self.checked(source.and_then(|it| for_each_extent_in(job, &step, it, ranges.all(), visit)))
+    }
+
+    /// Like [`Self::read`], from the offset `from` on, for a source that may start meanwhile. It visits only data that
+    /// was read before the start, so the caller can continue after that from the source's QEMU.
+    pub fn read_until_started(
+        &self,
+        job: &Job,
+        index: usize,
+        from: u64,
+        visit: Visit<'_>,
+    ) -> Result<ControlFlow<()>, Error> {
+        let disk = self.disk(index)?;
+        let mut is_stopped = Ok(());
+        let flow = disk.read(job, from, |offset, data| {
+            is_stopped = disk.files.iter().try_for_each(Watched::check_unchanged);
+            if is_stopped.is_ok() { visit(offset, data) } else { ControlFlow::Break(()) }
+        });
+        is_stopped.map_err(|error| self.purpose.with_remedy(error))?;
+        self.checked(flow)
     }
 
     /// The blocks in which a disk differs from a copy with these hashes. Everything after the last hash counts as
@@ -170,7 +224,7 @@ impl Disk {
             _ if self.has_block_device() => "it is on a block device",
             None if mark.version.is_empty() => "nothing has recorded its changes",
             None => "it was written since the copy",
-            Some(0) => return Ok(listed("unchanged", Ranges::new(self.layer.bytes))),
+            Some(0) => return Ok(Changes::listed("unchanged", Ranges::new(self.layer.bytes))),
             Some(count) => return self.changes_in_layers(job, count),
         };
         Ok(Changes { may_use_bitmap: !mark.bitmap.is_empty(), ..self.comparison(why) })
@@ -191,18 +245,10 @@ impl Disk {
             let own = Ranges::of_data(job, &step, layer.bytes(), |from| layer.own_stretch(from))?;
             ranges = ranges.union(&own);
         }
-        Ok(listed("differencing", ranges))
+        Ok(Changes::listed("differencing", ranges))
     }
 
     fn comparison(&self, why: &str) -> Changes {
-        let bytes = self.found().stored_bytes.min(self.layer.bytes);
-        let report = v1::DiskChanges { method: "compare".into(), bytes, why: why.into() };
-        Changes { report, ranges: None, may_use_bitmap: false }
+        Changes::compared(&self.found(), why)
     }
-}
-
-fn listed(method: &str, ranges: Ranges) -> Changes {
-    let report =
-        v1::DiskChanges { method: method.into(), bytes: ranges.bytes(), why: String::new() };
-    Changes { report, ranges: Some(ranges), may_use_bitmap: false }
 }

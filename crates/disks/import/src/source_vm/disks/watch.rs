@@ -13,17 +13,19 @@ use crate::{Error, Image};
 
 const SHUT_DOWN: &str = "shut the VM down, and keep it off until the import has finished";
 
-/// A locked file of a source disk, and its state when it was opened.
+/// A file of a source disk, and its state when it was opened.
 pub(super) struct Watched {
     pub image: Arc<Image>,
     /// Whether the source VM writes this file when it runs. Other VMs may be running on the files below those.
     pub is_top: bool,
+    /// Whether it is locked, so that QEMU cannot open it for writing.
+    is_locked: bool,
     stat: Stat,
     bytes: u64,
 }
 
 impl Watched {
-    pub fn new(image: Arc<Image>, is_top: bool) -> Result<Self, Error> {
+    pub fn new(image: Arc<Image>, is_top: bool, is_locked: bool) -> Result<Self, Error> {
         let path = image.path();
         let failed = |source: io::Error| Error::Open { path: path.clone(), source };
         let stat = fs::fresh_stat(&path).map_err(failed)?;
@@ -37,7 +39,7 @@ impl Watched {
             ));
         }
         let bytes = length(&image.file).map_err(failed)?;
-        let watched = Self { image, is_top, stat, bytes };
+        let watched = Self { image, is_top, is_locked, stat, bytes };
         watched.check_stopped()?;
         Ok(watched)
     }
@@ -75,8 +77,13 @@ impl Watched {
 
     fn check_stopped(&self) -> Result<(), Error> {
         let path = self.image.path();
+        let has_writer = if self.is_locked {
+            DiskLock::exclude_writers(&self.image.file).map(|is_excluded| !is_excluded)
+        } else {
+            DiskLock::has_writer(&self.image.file)
+        };
         // An error means that the file system has no locks. The other signs remain.
-        if matches!(DiskLock::exclude_writers(&self.image.file), Ok(false)) {
+        if has_writer.unwrap_or(false) {
             let sign = format!("another program has locked `{}` for writing", path.display());
             return Err(Error::SourceRuns { sign, remedy: SHUT_DOWN });
         }

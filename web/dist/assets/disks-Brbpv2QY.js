@@ -1,0 +1,1 @@
+export{t as CreateDisk}from"./disks-DbLdi85Q.js";

@@ -1,0 +1,1 @@
+export{t as AddRepository}from"./repositories-CmLn9F1M.js";

@@ -1,0 +1,1 @@
+export{t as CreateUser}from"./users-DH2ehF35.js";

@@ -1,1 +1,0 @@
-export{n as Validation}from"./validation-CNk8bv3D.js";

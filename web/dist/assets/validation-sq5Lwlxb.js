@@ -1,0 +1,1 @@
+export{n as Validation}from"./validation-D6Bozk75.js";
