@@ -11,8 +11,8 @@ use bellwether_core::command::Change;
 use bellwether_member::{AddressUpdate, LiveIdentity, MemberConfig, MemberRole, open_member};
 use bellwether_pki::{
     API_PORT_ROLES, CONNECTION_WINDOW_BYTES, ChannelTimes, RAFT_PORT_ROLES,
-    SITE_STREAM_WINDOW_BYTES, ServeLimits, StayLimits, TlsConnection, TlsIncoming, caller,
-    join_server_config, serve_tls, server_config,
+    SITE_STREAM_WINDOW_BYTES, ServeLimits, StayLimits, TlsConnection, TlsIncoming,
+    UPLOAD_FRAME_BYTES, caller, join_server_config, serve_tls, server_config,
 };
 use bellwether_proto::v1::member_diagnostics_server::MemberDiagnosticsServer;
 use bellwether_proto::v1::presence_server::PresenceServer;
@@ -249,7 +249,9 @@ impl Listeners {
         let tls = identity.tls(|files| server_config(files, RAFT_PORT_ROLES))?;
         let incoming = serve_tls(self.raft, tls, limits());
         tasks.spawn(async move { Ok(raft.serve_with_incoming(incoming).await?) });
-        let port = server().initial_connection_window_size(CONNECTION_WINDOW_BYTES);
+        let port = server()
+            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+            .max_frame_size(UPLOAD_FRAME_BYTES);
         let tls = identity.tls(|files| server_config(files, API_PORT_ROLES))?;
         let incoming = serve_tls(self.api, tls, limits());
         tasks.spawn(async move { Ok(port.serve_with_incoming(api, incoming).await?) });

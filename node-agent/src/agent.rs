@@ -8,7 +8,7 @@ use anyhow::Context;
 use bellwether_member::{AddressUpdate, LiveIdentity, MemberConfig, MemberRole};
 use bellwether_pki::{
     AGENT_PORT_ROLES, CONNECTION_WINDOW_BYTES, IdentityFiles, RequireRole, Role, ServeLimits,
-    client_config, serve_tls, server_config,
+    UPLOAD_FRAME_BYTES, client_config, serve_tls, server_config,
 };
 use bellwether_proto::v1::agent_server::AgentServer;
 use bellwether_proto::v1::host_backups_server::HostBackupsServer;
@@ -114,6 +114,7 @@ pub async fn run(data_dir: &Path, config: AgentConfig) -> anyhow::Result<()> {
     let services = services(&node, &registry, &ceph, &config, data_dir);
     let server = Server::builder()
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .max_frame_size(UPLOAD_FRAME_BYTES)
         .http2_keepalive_interval(Some(KEEP_ALIVE_INTERVAL))
         .http2_keepalive_timeout(Some(KEEP_ALIVE_TIMEOUT))
         .layer(InterceptorLayer::new(crate::recovery::notice::refuse_replaced(Arc::clone(&node))))

@@ -1,6 +1,7 @@
 //! Measures imports of other products' VMs. Times are those of whole commands, from a cold page cache.
 
 use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
@@ -10,12 +11,14 @@ use bellwether_cluster_tests::measure::median;
 use bellwether_cluster_tests::process::{processes_of, status_field};
 use bellwether_cluster_tests::report::{Goal, Report};
 use bellwether_test_support::qemu::StorageDaemon;
+use bellwether_test_support::vhdx::{MIB, VhdxFile, export_hyperv};
 use serde_json::json;
 use tokio::process::Command;
 
 use crate::disk;
 
 const TURNS: usize = 5;
+const UPLOAD_TURNS: usize = 3;
 const MANY: usize = 100;
 /// The size of a small VM's disk, and the data on a disk that is adopted.
 const SMALL_MIB: u64 = 16;
@@ -26,7 +29,8 @@ pub async fn measure(site: Site, mib: u64) -> Result<(Site, Report, Vec<String>)
     for format in ["qcow2", "vmdk"] {
         copy(&site, &mut report, format, mib).await?;
     }
-    cutover(&site, &mut report, mib).await?;
+    uploaded_cutover(&site, &mut report, mib).await?;
+    cutover_in_place(&site, &mut report, mib).await?;
     many(&site, &mut report).await?;
     let version = Command::new("qemu-img").arg("--version").output().await?.stdout;
     let version = String::from_utf8(version)?.lines().next().unwrap_or_default().to_owned();
@@ -52,10 +56,22 @@ fn describe(directory: &Path, number: usize, format: &str) -> Result<PathBuf> {
 }
 
 async fn import(site: &Site, directory: &Path, options: &str) -> Result<f64> {
-    disk::evict(directory)?;
+    timed(site, directory, &format!("vm import {} --yes {options}", directory.display())).await
+}
+
+/// The time of a command that reads `source`.
+async fn timed(site: &Site, source: &Path, line: &str) -> Result<f64> {
+    disk::evict(source)?;
     let started = Instant::now();
-    site.bell(&format!("vm import {} --yes {options}", directory.display())).await?;
+    site.bell(line).await?;
     Ok(started.elapsed().as_secs_f64())
+}
+
+async fn check_and_delete(site: &Site, vm: &str, expected: &Path) -> Result<()> {
+    let spec = site.cluster.admin().vm(vm).await?.spec.unwrap_or_default();
+    disk::ensure_same(spec.disks[0].path.as_ref(), expected)?;
+    disk::evict(expected)?;
+    site.bell(&format!("vm delete {vm} --delete-disks --yes")).await.map(drop)
 }
 
 async fn delete(site: &Site, number: usize) -> Result<()> {
@@ -101,9 +117,7 @@ async fn copy(site: &Site, report: &mut Report, format: &str, mib: u64) -> Resul
         convert(&image, "raw", &raw).await?;
         theirs.push(started.elapsed().as_secs_f64());
         ours.push(import(site, &directory, "").await?);
-        let spec = site.cluster.admin().vm("vm-100").await?.spec.unwrap_or_default();
-        disk::ensure_same(spec.disks[0].path.as_ref(), &raw)?;
-        delete(site, 100).await?;
+        check_and_delete(site, "vm-100", &raw).await?;
     }
     fs::remove_file(raw)?;
     let (ours, theirs) = (median(ours), median(theirs));
@@ -112,38 +126,74 @@ async fn copy(site: &Site, report: &mut Report, format: &str, mib: u64) -> Resul
     Ok(())
 }
 
-/// A QEMU source changes 1 % of its disk, in pieces of 1 MiB. The cold import lets a node read that disk in place.
-async fn cutover(site: &Site, report: &mut Report, mib: u64) -> Result<()> {
-    let (directory, raw) = (staging(site)?, site.cluster.storage().join("peer.raw"));
-    let image = describe(&directory, 100, "qcow2")?;
+/// A QEMU source changes 1 % of its disk, in pieces of 1 MiB. `bell` uploads it, also for the cold import.
+async fn uploaded_cutover(site: &Site, report: &mut Report, mib: u64) -> Result<()> {
+    let (directory, storage) = (staging(site)?, site.cluster.storage());
+    // No node looks for disks in the root of the storage.
+    let image = storage.join(describe(&directory, 100, "qcow2")?.strip_prefix(&directory)?);
+    let (raw, options) = (storage.join("peer.raw"), format!("--disk-dir {}", storage.display()));
     disk::fill(&raw, mib)?;
     convert(&raw, "qcow2", &image).await?;
     let qmp = site.cluster.root().join("source.qmp");
     let (mut cold, mut warm) = (Vec::new(), Vec::new());
-    for turn in 1..=TURNS {
+    for turn in 1..=UPLOAD_TURNS {
         let mut source = StorageDaemon::start(&qmp, &[&image]);
-        import(site, &directory, &format!("--warm --qmp {}", qmp.display())).await?;
+        import(site, &directory, &format!("{options} --warm --qmp {}", qmp.display())).await?;
         for piece_mib in (0..mib).step_by(100) {
-            source.write(0, piece_mib << 20, &vec![turn as u8; 1 << 20]);
+            source.write(0, piece_mib << 20, &vec![turn as u8; MIB]);
         }
         source.quit();
-        disk::evict(&directory)?;
-        let started = Instant::now();
-        site.bell("vm cutover vm-100 --yes").await?;
-        warm.push(started.elapsed().as_secs_f64());
+        warm.push(timed(site, &image, "vm cutover vm-100 --yes").await?);
         fs::remove_file(&raw)?;
         convert(&image, "raw", &raw).await?;
-        let spec = site.cluster.admin().vm("vm-100").await?.spec.unwrap_or_default();
-        disk::ensure_same(spec.disks[0].path.as_ref(), &raw)?;
-        delete(site, 100).await?;
-        cold.push(import(site, &directory, "").await?);
+        check_and_delete(site, "vm-100", &raw).await?;
+        disk::evict(&image)?;
+        cold.push(import(site, &directory, &options).await?);
         delete(site, 100).await?;
     }
     fs::remove_file(raw)?;
+    fs::remove_file(image)?;
+    add_cutover(report, "cutover_uploaded_ratio", warm, cold);
+    Ok(())
+}
+
+/// The same for Hyper-V, whose files a node reads in place.
+async fn cutover_in_place(site: &Site, report: &mut Report, mib: u64) -> Result<()> {
+    let (directory, raw) = (staging(site)?, site.cluster.storage().join("peer.raw"));
+    disk::fill(&raw, mib)?;
+    let (file, mut piece) = (File::options().read(true).write(true).open(&raw)?, vec![0; MIB]);
+    let mut base = VhdxFile::new(1, mib << 20, 512);
+    let mut top = VhdxFile::new(2, mib << 20, 512).with_parent(1, "relative_path", "sql.vhdx");
+    for offset in (0..mib << 20).step_by(MIB) {
+        file.read_exact_at(&mut piece, offset)?;
+        base.write(offset as usize, &piece);
+        if (offset >> 20).is_multiple_of(100) {
+            piece.fill(7);
+            top.write(offset as usize, &piece);
+            file.write_all_at(&piece, offset)?;
+        }
+    }
+    fs::write(directory.join("sql.vhdx"), base.bytes)?;
+    fs::write(directory.join("top.avhdx"), top.bytes)?;
+    let (mut cold, mut warm) = (Vec::new(), Vec::new());
+    for _ in 0..TURNS {
+        export_hyperv(&directory, "Running", "top.avhdx", "sql.vhdx")?;
+        import(site, &directory, "--warm").await?;
+        export_hyperv(&directory, "Off", "top.avhdx", "")?;
+        warm.push(timed(site, &directory, "vm cutover sql --yes").await?);
+        check_and_delete(site, "sql", &raw).await?;
+        cold.push(import(site, &directory, "").await?);
+        site.bell("vm delete sql --delete-disks --yes").await?;
+    }
+    fs::remove_file(raw)?;
+    add_cutover(report, "cutover_in_place_ratio", warm, cold);
+    Ok(())
+}
+
+fn add_cutover(report: &mut Report, name: &str, warm: Vec<f64>, cold: Vec<f64>) {
     let (cold, warm) = (median(cold), median(warm));
     let details = json!({ "cutover_s": warm, "cold_s": cold });
-    report.add("cutover_ratio", warm / cold, Goal::AtMost(0.05), details);
-    Ok(())
+    report.add(name, warm / cold, Goal::AtMost(0.05), details);
 }
 
 /// The highest peak resident memory of any controller.

@@ -32,6 +32,9 @@ use crate::tls::Reloadable;
 /// connection. With this window it takes hundreds. The window is only a limit; no memory is allocated for it.
 pub const CONNECTION_WINDOW_BYTES: u32 = 1 << 30;
 
+/// The largest HTTP/2 frame that the ports for uploads accept. The default of 16 KiB costs a system call for each.
+pub const UPLOAD_FRAME_BYTES: u32 = 256 << 10;
+
 /// The HTTP/2 flow-control window of one stream between sites. A link of 1 Gbit/s with a round trip of 50 ms has 6 MiB
 /// in flight. The window is over twice that, because HTTP/2 reopens it only when half of it is used.
 pub const SITE_STREAM_WINDOW_BYTES: u32 = 16 << 20;

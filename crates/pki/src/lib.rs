@@ -36,8 +36,8 @@ mod web;
 
 pub use ca::{Ca, CaError, CaPin, IssuedCertificate, PinParseError, Validity, days_to_renewal};
 pub use channel::{
-    CONNECTION_WINDOW_BYTES, ChannelTimes, SITE_STREAM_WINDOW_BYTES, certificate_end,
-    connect_channel, connect_channel_with, connect_site, refusal_by_peer,
+    CONNECTION_WINDOW_BYTES, ChannelTimes, SITE_STREAM_WINDOW_BYTES, UPLOAD_FRAME_BYTES,
+    certificate_end, connect_channel, connect_channel_with, connect_site, refusal_by_peer,
 };
 pub use csr::{CsrError, KeyAndCsr, VerifiedCsr};
 pub use files::{FilesError, IdentityFiles};

@@ -1,7 +1,6 @@
 //! Tests warm imports: copying a source that runs, test boots, and cutovers.
 
 use std::fs;
-use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
@@ -9,7 +8,7 @@ use bellwether_cluster_tests::backup::{SOON, Site, reach};
 use bellwether_cluster_tests::{Options, wait_for};
 use bellwether_demo::boot_image;
 use bellwether_test_support::qemu::StorageDaemon;
-use bellwether_test_support::vhdx::{MIB, VhdxFile, ZERO};
+use bellwether_test_support::vhdx::{MIB, VhdxFile, ZERO, export_hyperv};
 use serde_json::{Value, json};
 
 use crate::source_vms::{contents, leaves_only, spec_of};
@@ -41,24 +40,6 @@ async fn becomes_idle(site: &Site) -> Result<()> {
         Ok((site.bell("task list").await? == json!([])).then_some(()))
     })
     .await
-}
-
-/// Writes the description of a Hyper-V VM `sql` with one disk.
-fn export_hyperv(directory: &Path, state: &str, top: &str, frozen: &str) -> Result<()> {
-    let mut vm: Value =
-        serde_json::from_str(include_str!("../../../powershell/tests/hyperv.json"))?;
-    let disk = json!({
-        "label": "IDE0:0", "path": top, "frozen_path": frozen,
-        "pass_through": false, "shared": false, "maximum_iops": 0,
-    });
-    let changes = json!({
-        "name": "sql", "state": state, "generation": 1, "secure_boot": false, "tpm": false, "guest_os": "",
-        "processor_count": 1, "memory_startup_bytes": 64 << 20, "boot_disk": "", "disks": [disk], "nics": [],
-    });
-    for (key, value) in changes.as_object().into_iter().flatten() {
-        vm[key] = value.clone();
-    }
-    Ok(fs::write(directory.join("sql.json"), vm.to_string())?)
 }
 
 #[tokio::test]

@@ -2,6 +2,11 @@
 //!
 //! A file has 1 MiB each of headers, metadata and BAT. Its blocks have 1 MiB.
 
+use std::path::Path;
+use std::{fs, io};
+
+use serde_json::{Value, json};
+
 pub const MIB: usize = 1 << 20;
 pub const HEADERS: [usize; 2] = [64 << 10, 128 << 10];
 pub const REGION_TABLES: [usize; 2] = [192 << 10, 256 << 10];
@@ -158,4 +163,22 @@ impl VhdxFile {
             self.bytes[bitmap + sector / 8] |= 1 << (sector % 8);
         }
     }
+}
+
+/// Writes the description of a Hyper-V VM `sql` with one disk.
+pub fn export_hyperv(directory: &Path, state: &str, top: &str, frozen: &str) -> io::Result<()> {
+    let mut vm: Value =
+        serde_json::from_str(include_str!("../../../powershell/tests/hyperv.json"))?;
+    let disk = json!({
+        "label": "IDE0:0", "path": top, "frozen_path": frozen,
+        "pass_through": false, "shared": false, "maximum_iops": 0,
+    });
+    let changes = json!({
+        "name": "sql", "state": state, "generation": 1, "secure_boot": false, "tpm": false, "guest_os": "",
+        "processor_count": 1, "memory_startup_bytes": 64 << 20, "boot_disk": "", "disks": [disk], "nics": [],
+    });
+    for (key, value) in changes.as_object().into_iter().flatten() {
+        vm[key] = value.clone();
+    }
+    fs::write(directory.join("sql.json"), vm.to_string())
 }

@@ -13,6 +13,8 @@ use crate::space::writing_to;
 use crate::target::Target;
 use crate::writer::UNFLUSHED_BYTES_MAX;
 
+const WRITEBACK_BYTES: u64 = 4 << 20;
+
 /// A new sparse file. It is renamed into place by [`Restored::commit`], and is removed if it is dropped before.
 pub struct Restored {
     target: Target,
@@ -83,15 +85,22 @@ impl Restored {
             if before % UNFLUSHED_BYTES_MAX + bytes >= UNFLUSHED_BYTES_MAX {
                 let _flushing = self.flushing.lock();
                 self.flush().inspect_err(note_failure)?;
+            } else if before % WRITEBACK_BYTES + bytes >= WRITEBACK_BYTES {
+                self.begin_writeback();
             }
             Ok(())
         })
     }
 
+    /// Has the storage write the new data while more arrives. It also drops the written data from the cache, because a
+    /// large disk would displace the host's whole page cache.
+    fn begin_writeback(&self) {
+        let _only_advice = fadvise(self.part.file(), 0, None, Advice::DontNeed);
+    }
+
     fn flush(&self) -> Result<()> {
         self.part.file().sync_data().context("flush", self.target.path())?;
-        // Drop the flushed data from the cache, because a large disk would displace the host's whole page cache.
-        let _only_advice = fadvise(self.part.file(), 0, None, Advice::DontNeed);
+        self.begin_writeback();
         if self.has_failed.load(Ordering::SeqCst) {
             Ok(())
         } else {

@@ -104,7 +104,14 @@ impl SourceDisks {
     /// Sentences for `SourceVm.warnings`.
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::from_iter(self.disks.iter().flat_map(|disk| disk.warnings.clone()));
-        warnings.extend(self.check_no_overlays().err().map(|error| error.to_string()));
+        // This is no refusal, because a template has overlays too. It looks only for the names that libvirt gives
+        // them, so that a directory with many VMs costs no more.
+        for disk in &self.disks {
+            let path = disk.top.path();
+            let checked =
+                checkpoints::check_no_overlay(&disk.files, path.file_stem().unwrap_or_default());
+            warnings.extend(checked.err().map(|error| error.to_string()));
+        }
         for disk in self.disks.iter().filter(|disk| disk.has_block_device()) {
             warnings.push(format!(
                 "{} is on a block device, where writes during the import go unnoticed; make sure that the VM is off \
@@ -117,7 +124,9 @@ impl SourceDisks {
 
     /// Fails if a qcow2 image beside a disk is an overlay of it, and is newer.
     pub fn check_no_overlays(&self) -> Result<(), Error> {
-        self.disks.iter().try_for_each(|disk| checkpoints::check_no_overlay(&disk.files))
+        self.disks
+            .iter()
+            .try_for_each(|disk| checkpoints::check_no_overlay(&disk.files, "".as_ref()))
     }
 
     /// Reads a disk as [`crate::for_each_extent`] does. After the last extent, does [`Self::check_unchanged`].

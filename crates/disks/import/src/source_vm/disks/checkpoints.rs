@@ -1,7 +1,7 @@
 //! Notices a Hyper-V checkpoint or a qcow2 overlay that is newer than the description, which then names an outdated disk.
 
-use std::ffi::OsString;
-use std::os::unix::ffi::OsStringExt;
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
@@ -26,11 +26,12 @@ pub(super) fn check_newest(files: &[Watched]) -> Result<(), Error> {
     })
 }
 
-/// The same for an external snapshot of QEMU. That only warns a copy, because a template has overlays too.
-pub(super) fn check_no_overlay(files: &[Watched]) -> Result<(), Error> {
+/// The same for an external snapshot of QEMU. Only files whose names begin with `prefix` are opened.
+pub(super) fn check_no_overlay(files: &[Watched], prefix: &OsStr) -> Result<(), Error> {
     let Some(path) = files.first().map(|top| top.image.path()) else { return Ok(()) };
     refuse_newer(files, "snapshot", |other| {
-        backing_name(other).is_some_and(|name| name.file_name() == path.file_name())
+        other.file_name().is_some_and(|name| name.as_bytes().starts_with(prefix.as_bytes()))
+            && backing_name(other).is_some_and(|name| name.file_name() == path.file_name())
     })
 }
 
@@ -46,13 +47,13 @@ fn refuse_newer(
     let written = fs::stat(&path).map_err(failed)?;
     for entry in fs::read_dir(directory).map_err(failed)? {
         let other = directory.join(&entry.name);
-        if files.iter().any(|file| file.image.path() == other) {
+        if files.iter().any(|file| file.image.path() == other) || !is_child(&other) {
             continue;
         }
         let Ok(stat) = fs::stat(&other) else { continue };
         let is_newer =
             (stat.modified_s, stat.modified_ns) >= (written.modified_s, written.modified_ns);
-        if stat.is_file() && is_newer && is_child(&other) {
+        if stat.is_file() && is_newer {
             return Err(top.image.invalid(format!(
                 "is older than the {noun} `{}`, whose changes would be lost; export the description again, or if \
                  that file is not the VM's present disk, move it away",
@@ -65,6 +66,9 @@ fn refuse_newer(
 
 /// The backing file that a qcow2 image names; `None` for any other file.
 fn backing_name(path: &Path) -> Option<PathBuf> {
+    if !fs::stat(path).ok()?.is_file() {
+        return None;
+    }
     let flags = OFlags::NONBLOCK | OFlags::NOFOLLOW;
     let file = fs::open(path, Open::read().flags(flags.bits().cast_signed())).ok()?;
     let mut header = [0; 20];

@@ -47,12 +47,18 @@ impl Host {
     ) -> Result<BitmapChanges, Error> {
         match self.try_read_bitmap(job, &TopFile::of(disks, index)?, mark) {
             Err(Error::Cancelled) => Err(Error::Cancelled),
+            Err(_) if self.lacks_qemu_nbd() => Ok(compare("qemu-nbd is not installed")),
             Err(error) => {
                 let cause = excerpt(&error.to_string());
                 Ok(BitmapChanges::Compare(format!("its dirty bitmap cannot be read ({cause})")))
             }
             changes => changes,
         }
+    }
+
+    fn lacks_qemu_nbd(&self) -> bool {
+        let version = Command::new(&self.qemu_nbd).arg("--version").stdout(Stdio::null()).status();
+        version.is_err_and(|error| error.kind() == ErrorKind::NotFound)
     }
 
     fn try_read_bitmap(
@@ -72,10 +78,6 @@ impl Host {
         }
         if !is_plain_qcow2(disk)? {
             return Ok(compare("its dirty bitmap is lost"));
-        }
-        let version = Command::new(&self.qemu_nbd).arg("--version").stdout(Stdio::null()).status();
-        if version.is_err_and(|error| error.kind() == ErrorKind::NotFound) {
-            return Ok(compare("qemu-nbd is not installed"));
         }
         let mut qemu = Qemu::new(job)?;
         let file = qemu.protocol(&disk.image)?;

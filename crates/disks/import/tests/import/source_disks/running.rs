@@ -166,3 +166,13 @@ fn the_vmware_files_of_another_vm_block_only_if_their_owner_is_unknown() {
         bench.sh(&format!("rmdir {name}"));
     }
 }
+
+#[test]
+fn an_overlay_beside_a_disk_warns_a_copy_if_libvirt_has_named_it() {
+    let bench = Bench::new();
+    bench.sh("qemu-img create -f qcow2 -b disk.raw -F raw clone");
+    let disks = bench.open("disk.raw").unwrap();
+    assert!(disks.warnings().is_empty() && disks.check_no_overlays().is_err());
+    bench.sh("mv clone disk.snap1");
+    assert!(disks.warnings()[0].contains("older than the snapshot"));
+}
