@@ -19,6 +19,9 @@ use crate::disk;
 
 const TURNS: usize = 5;
 const UPLOAD_TURNS: usize = 3;
+/// The two ways to run `qemu-img convert`. The faster one counts.
+const CACHED: &[&str] = &["-t", "writeback"];
+const DIRECT: &[&str] = &["-t", "none", "-T", "none", "-W", "-m", "16"];
 const MANY: usize = 100;
 /// The size of a small VM's disk, and the data on a disk that is adopted.
 const SMALL_MIB: u64 = 16;
@@ -97,9 +100,9 @@ async fn adoption(site: &Site, report: &mut Report) -> Result<()> {
 }
 
 /// Converts an image, and flushes the result, as an import does.
-async fn convert(from: &Path, format: &str, to: &Path) -> Result<()> {
+async fn convert(options: &[&str], from: &Path, format: &str, to: &Path) -> Result<()> {
     let mut convert = Command::new("qemu-img");
-    convert.args(["convert", "-t", "writeback", "-O", format]).arg(from).arg(to);
+    convert.arg("convert").args(options).args(["-O", format]).arg(from).arg(to);
     ensure!(convert.status().await?.success(), "qemu-img failed");
     Ok(File::open(to)?.sync_all()?)
 }
@@ -108,21 +111,25 @@ async fn copy(site: &Site, report: &mut Report, format: &str, mib: u64) -> Resul
     let (directory, raw) = (staging(site)?, site.cluster.storage().join("peer.raw"));
     let image = describe(&directory, 100, format)?;
     disk::fill(&raw, mib)?;
-    convert(&raw, format, &image).await?;
-    let (mut ours, mut theirs) = (Vec::new(), Vec::new());
+    convert(DIRECT, &raw, format, &image).await?;
+    let (mut ours, mut cached, mut direct) = (Vec::new(), Vec::new(), Vec::new());
     for _ in 0..TURNS {
-        fs::remove_file(&raw)?;
-        disk::evict(&directory)?;
-        let started = Instant::now();
-        convert(&image, "raw", &raw).await?;
-        theirs.push(started.elapsed().as_secs_f64());
+        for (options, times) in [(CACHED, &mut cached), (DIRECT, &mut direct)] {
+            fs::remove_file(&raw)?;
+            disk::evict(&directory)?;
+            let started = Instant::now();
+            convert(options, &image, "raw", &raw).await?;
+            times.push(started.elapsed().as_secs_f64());
+        }
         ours.push(import(site, &directory, "").await?);
         check_and_delete(site, "vm-100", &raw).await?;
     }
     fs::remove_file(raw)?;
-    let (ours, theirs) = (median(ours), median(theirs));
-    let details = json!({ "bellwether_s": ours, "qemu_img_s": theirs });
-    report.add(&format!("copy_{format}_ratio"), ours / theirs, Goal::AtMost(1.1), details);
+    let (ours, cached, direct) = (median(ours), median(cached), median(direct));
+    let details =
+        json!({ "bellwether_s": ours, "qemu_img_cached_s": cached, "qemu_img_direct_s": direct });
+    let ratio = ours / cached.min(direct);
+    report.add(&format!("copy_{format}_ratio"), ratio, Goal::AtMost(1.1), details);
     Ok(())
 }
 
@@ -133,7 +140,7 @@ async fn uploaded_cutover(site: &Site, report: &mut Report, mib: u64) -> Result<
     let image = storage.join(describe(&directory, 100, "qcow2")?.strip_prefix(&directory)?);
     let (raw, options) = (storage.join("peer.raw"), format!("--disk-dir {}", storage.display()));
     disk::fill(&raw, mib)?;
-    convert(&raw, "qcow2", &image).await?;
+    convert(DIRECT, &raw, "qcow2", &image).await?;
     let qmp = site.cluster.root().join("source.qmp");
     let (mut cold, mut warm) = (Vec::new(), Vec::new());
     for turn in 1..=UPLOAD_TURNS {
@@ -145,7 +152,7 @@ async fn uploaded_cutover(site: &Site, report: &mut Report, mib: u64) -> Result<
         source.quit();
         warm.push(timed(site, &image, "vm cutover vm-100 --yes").await?);
         fs::remove_file(&raw)?;
-        convert(&image, "raw", &raw).await?;
+        convert(DIRECT, &image, "raw", &raw).await?;
         check_and_delete(site, "vm-100", &raw).await?;
         disk::evict(&image)?;
         cold.push(import(site, &directory, &options).await?);
@@ -218,6 +225,10 @@ async fn many(site: &Site, report: &mut Report) -> Result<()> {
     }
     for number in 101..100 + MANY {
         disk::fill(&describe(&directory, number, "raw")?, SMALL_MIB)?;
+    }
+    for process in processes_of(site.cluster.root()) {
+        // This resets the peak.
+        let _may_have_ended = fs::write(format!("/proc/{}/clear_refs", process.pid), "5");
     }
     let before_kib = controller_kib(site);
     let (one, all) = (median(one), import(site, &directory, "").await?);

@@ -6,8 +6,8 @@
 //! header --> L1 table --> L2 table --> cluster: plain, compressed, zeroes, or none (the parent's)
 //! ```
 //!
-//! The tables are not kept in memory: entries are read on demand, through the host's page cache. So memory use does
-//! not depend on the size that an image declares, and every entry is checked before it is used.
+//! The tables are not kept in memory: a few entries at a time are read on demand, through the host's page cache. So
+//! memory use does not depend on the size that an image declares, and every entry is checked before it is used.
 
 use std::fs::File;
 use std::io::{self, Seek, SeekFrom};
@@ -33,8 +33,17 @@ pub struct Qcow2 {
     file: File,
     file_bytes: u64,
     header: Header,
+    l1: Mutex<Entries>,
+    l2: Mutex<Entries>,
     unpacked: Mutex<Unpacked>,
     parent: Parent,
+}
+
+/// The sector of a table that was read last.
+#[derive(Default)]
+struct Entries {
+    place: u64,
+    bytes: Vec<u8>,
 }
 
 /// The location in the image of one byte of the disk.
@@ -70,7 +79,15 @@ impl Qcow2 {
         // The metadata of a block device gives its length as 0.
         let file_bytes = file.seek(SeekFrom::End(0))?;
         let header = Header::read(&file, file_bytes, may_have_backing)?;
-        Ok(Self { file, file_bytes, header, unpacked: Mutex::default(), parent: Parent::default() })
+        Ok(Self {
+            file,
+            file_bytes,
+            header,
+            l1: Mutex::default(),
+            l2: Mutex::default(),
+            unpacked: Mutex::default(),
+            parent: Parent::default(),
+        })
     }
 
     /// The size of the disk.
@@ -124,11 +141,11 @@ impl Qcow2 {
     fn find(&self, offset: u64) -> Result<Found, ImageError> {
         let (cluster_bits, l2_bits) = (self.header.cluster_bits, self.header.l2_bits());
         let cluster = offset >> cluster_bits;
-        let entry = self.entry(self.header.l1_offset, cluster >> l2_bits)?;
+        let entry = self.entry(&self.l1, self.header.l1_offset, cluster >> l2_bits)?;
         let Some(table) = self.place(entry)? else {
             return Ok(Found::Unallocated { end: end_of_block(offset, cluster_bits + l2_bits) });
         };
-        let entry = self.entry(table, cluster & ((1 << l2_bits) - 1))?;
+        let entry = self.entry(&self.l2, table, cluster & ((1 << l2_bits) - 1))?;
         if entry & QCOW_OFLAG_COMPRESSED != 0 {
             return self.packed(entry);
         }
@@ -141,10 +158,21 @@ impl Qcow2 {
     }
 
     /// Reads an entry of a table. The caller has checked that the table is within the file.
-    fn entry(&self, table: u64, index: u64) -> Result<u64, ImageError> {
-        let mut entry = [0; 1 << ENTRY_BITS];
-        self.file.read_exact_at(&mut entry, table + (index << ENTRY_BITS))?;
-        Ok(u64::from_be_bytes(entry))
+    fn entry(&self, last: &Mutex<Entries>, table: u64, index: u64) -> Result<u64, ImageError> {
+        let offset = index << ENTRY_BITS;
+        let place = table + offset / SECTOR_BYTES * SECTOR_BYTES;
+        let mut last = last.lock();
+        if last.place != place || last.bytes.is_empty() {
+            // The file may end with the L1 table's last entry.
+            let mut bytes =
+                vec![0; self.file_bytes.saturating_sub(place).min(SECTOR_BYTES) as usize];
+            self.file.read_exact_at(&mut bytes, place)?;
+            *last = Entries { place, bytes };
+        }
+        let entry =
+            last.bytes.get((offset % SECTOR_BYTES) as usize..).and_then(<[u8]>::first_chunk);
+        let entry = entry.ok_or(ImageError::Damaged("a table lies beyond the end of the file"))?;
+        Ok(u64::from_be_bytes(*entry))
     }
 
     /// The file offset in a table entry, or `None` if the cluster is unallocated. Checks that it is within the file.

@@ -31,6 +31,9 @@ use self::watch::Watched;
 use crate::chain::{Layer, Reference, Survey};
 use crate::{Companions, Error, Format, Image, Job, Source, for_each_extent_in};
 
+/// How much of a disk is read before its files are dropped from the page cache, which they would otherwise displace.
+const CACHED_BYTES_MAX: usize = 32 << 20;
+
 /// The open disks of a VM. Unless they are open for a warm copy, QEMU cannot open them for writing while this exists,
 /// if their file system has locks.
 pub struct SourceDisks {
@@ -261,8 +264,17 @@ impl Disk {
         &self,
         job: &Job,
         from: u64,
-        visit: impl FnMut(u64, &[u8]) -> ControlFlow<()>,
+        mut visit: impl FnMut(u64, &[u8]) -> ControlFlow<()>,
     ) -> Result<ControlFlow<()>, Error> {
+        let mut cached_bytes = 0;
+        let visit = |offset, data: &[u8]| {
+            cached_bytes += data.len();
+            if cached_bytes >= CACHED_BYTES_MAX {
+                cached_bytes = 0;
+                self.files.iter().for_each(Watched::drop_from_cache);
+            }
+            visit(offset, data)
+        };
         let (step, rest) = (format!("reading {}", self.top.name), from..self.layer.bytes);
         let rest = slice::from_ref(&rest);
         match &self.layer.source {

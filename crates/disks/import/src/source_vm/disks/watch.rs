@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use bellwether_broker::fs::{self, Kind, Stat};
 use bellwether_claim::DiskLock;
+use rustix::fs::{Advice, fadvise};
 
 use crate::job::length;
 use crate::{Error, Image};
@@ -54,6 +55,10 @@ impl Watched {
 
     pub fn stored_bytes(&self) -> u64 {
         if self.stat.is_file() { self.stat.allocated_bytes } else { self.bytes }
+    }
+
+    pub fn drop_from_cache(&self) {
+        let _only_advice = fadvise(&self.image.file, 0, None, Advice::DontNeed);
     }
 
     /// A text that is the same on every host, and that changes when a regular file is written.
