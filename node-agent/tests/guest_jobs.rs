@@ -200,6 +200,8 @@ async fn a_labelled_rule_is_written_once_and_not_into_a_hibernated_guest() {
     put("/etc/crypttab", "s /dev/vdb none plain\n");
     let report = notes(&lab, naming(&lab, &disks)).await.unwrap();
     assert!(report.contains("swap is encrypted"), "{report}");
+    let refusal = notes(&lab, conversion(&lab, &disks)).await.unwrap_err();
+    assert!(refusal.message().contains("swap is encrypted"), "{refusal}");
 
     put("/etc/crypttab", "s /dev/vdb /dev/urandom swap\n");
     let report = notes(&lab, naming(&lab, &disks)).await.unwrap();

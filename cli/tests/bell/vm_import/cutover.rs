@@ -160,7 +160,7 @@ fn libvirt_says_whether_the_source_is_off_and_gives_its_present_description() {
 }
 
 #[test]
-fn a_cold_import_notices_a_snapshot_or_a_disk_that_its_dump_lacks() {
+fn a_snapshot_or_a_disk_that_a_given_dump_lacks_is_noticed() {
     let (lab, _) = mock::serve();
     let with_uuid = |file: &str, disks: &[&str]| {
         let xml = std::fs::read_to_string(describe(&lab, file, "web", disks)).unwrap();
@@ -169,9 +169,14 @@ fn a_cold_import_notices_a_snapshot_or_a_disk_that_its_dump_lacks() {
     let import = format!("vm import {}", lab.file("web.xml", with_uuid("web.xml", &["web.raw"])));
     let base = "<backingStore type='file'><source file='/old/web.raw'/></backingStore></disk>";
     lab.file("now.xml", with_uuid("now.xml", &["top.qcow2"]).replace("</disk>", base));
-    expect(&with_libvirt(&lab, "-", "no", &import), 1, "has got the snapshot `/old/top.qcow2`");
+    expect(&with_libvirt(&lab, "-", "no", &import), 1, "is now `/old/top.qcow2`");
+    let overlay = lab.file("overlay.xml", std::fs::read(lab.base.path().join("now.xml")).unwrap());
     lab.file("now.xml", with_uuid("now.xml", &["web.raw", "new.raw"]));
     expect(&with_libvirt(&lab, "-", "no", &import), 0, "now has `/old/new.raw` as disk vdb");
+    expect(&with_libvirt(&lab, "-", "no", &format!("vm import {overlay}")), 1, "taken or merged");
+    expect(&with_libvirt(&lab, "-", "no", &format!("{import} --warm")), 0, "");
+    let cutover = format!("vm cutover web --description {overlay}");
+    expect(&with_libvirt(&lab, "-", "no", &cutover), 1, "taken or merged");
 }
 
 #[test]

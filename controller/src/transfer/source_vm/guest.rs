@@ -36,6 +36,12 @@ pub fn plan(request: &Request, findings: &Findings, reply: &mut v1::VmImportPlan
     } else if request.source.convert {
         reply.differences.push("virt-v2v installs virtio drivers in its guest".into());
     }
+    if request.source.convert && !findings.report.has_guestfish {
+        reply.warnings.push(format!(
+            "The conversion of a guest fails without guestfish; install it on node {}",
+            findings.node.name
+        ));
+    }
     if !may_rename_nics(findings) {
         return;
     }

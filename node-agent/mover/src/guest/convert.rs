@@ -21,7 +21,7 @@ use crate::restore::target;
 pub fn run(job: &v1::GuestJob, link: &Link) -> Result<Vec<String>> {
     let (reader, v2v) = (Guestfish::start(), V2v::start()?);
     let changes = target(job.changes.as_ref())?;
-    let doubt = refuse_hibernated(reader, &Disks::open(&job.disks, true)?, link)?;
+    refuse_hibernated(reader, &Disks::open(&job.disks, true)?, link)?;
     let disks = Disks::open(&job.disks, true)?;
     link.meter.begin("starting virt-v2v".into(), 0);
     let converted = v2v.convert(disks.exports.clone(), job.firmware == "uefi", link);
@@ -37,35 +37,31 @@ pub fn run(job: &v1::GuestJob, link: &Link) -> Result<Vec<String>> {
     beside(&changes, link, |work| store(work, &disks, converted.overlays, changes.clone()))?;
     let mut notes = vec!["virt-v2v has converted the guest for virtio devices".to_owned()];
     notes.extend(converted.warnings.iter().map(|warning| format!("virt-v2v warns: {warning}")));
-    notes.extend(doubt.map(|why| format!("{why}; if it is, boot it once with `noresume`")));
     Ok(notes)
 }
 
-/// virt-v2v refuses only a hibernated Windows. Returns why a Linux guest may be hibernated all the same.
-fn refuse_hibernated(
-    reader: Result<Guestfish>,
-    disks: &Disks,
-    link: &Link,
-) -> Result<Option<String>> {
+/// virt-v2v does not check that for Linux.
+fn refuse_hibernated(reader: Result<Guestfish>, disks: &Disks, link: &Link) -> Result<()> {
     if !disks.may_hold_system()? {
-        return Ok(None);
+        return Ok(());
     }
+    let refused = |text: String| Err(Status::invalid_argument(text).into());
     if installed().guestfish.is_none() {
-        return Ok(Some(
-            "this node has no guestfish to see whether the guest is a hibernated Linux".into(),
-        ));
+        return refused("a conversion needs guestfish to see that the guest is not hibernated; install it on the nodes".into());
     }
     link.meter.begin("checking that the guest is not hibernated".into(), 0);
     let mut reader = reader?;
     reader.launch(disks.exports.clone(), &disks.sector_bytes)?;
-    match Inspection::of(&mut reader)? {
-        Inspection::Linux { hibernation: Some(why @ Hibernation::Found), .. } => {
-            Err(Status::invalid_argument(format!("{why}; start the source, and shut it down"))
-                .into())
+    let Inspection::Linux { hibernation: Some(why), .. } = Inspection::of(&mut reader)? else {
+        return Ok(());
+    };
+    let remedy = match why {
+        Hibernation::Found => "start the source, and shut it down",
+        Hibernation::Possible => {
+            "add the virtio drivers in the source, and import it without a conversion"
         }
-        Inspection::Linux { hibernation, .. } => Ok(hibernation.map(|why| why.to_string())),
-        _ => Ok(None),
-    }
+    };
+    refused(format!("{why}; {remedy}"))
 }
 
 fn store(work: &Job, disks: &Disks, files: Vec<File>, changes: Target) -> Result<()> {

@@ -9,6 +9,7 @@ use bellwether_import::source_vm::qemu::{Host, State, Status};
 use bellwether_import::source_vm::{SourceDisks, read_description};
 use bellwether_import::{Error, Job, Visit};
 use bellwether_proto::v1;
+use bellwether_types::text::excerpt;
 use parking_lot::Mutex;
 
 use super::wave::{Planned, sentence};
@@ -131,6 +132,29 @@ pub fn require_off<T>(vm: &mut Planned<T>, status: &Status) {
     }
 }
 
+/// Checks the description against the one that its product has now. They may differ on purpose, as after a block copy,
+/// but not by a snapshot that was taken or merged since, because the described file is then outdated.
+pub fn compare_disks<T>(vm: &mut Planned<T>, source: &LocalSource, status: &Status) {
+    let Some(present) = &status.description else { return };
+    let Ok(now) = read_description(&source.file_name, present) else { return };
+    // libvirt lists the files below an overlay.
+    let names =
+        |xml: &[u8], file: &str| String::from_utf8_lossy(xml).contains(&format!("'{file}'"));
+    for v1::SourceDisk { label, file, .. } in now.disks {
+        let described = source.vm.disks.iter().find(|it| it.label == label);
+        let (label, shown) = (excerpt(&label), excerpt(&file));
+        match described {
+            Some(old) if old.file == file => {}
+            Some(old) if names(present, &old.file) || names(&source.description, &file) => vm.block(format!(
+                "disk {label} is now `{shown}`, because a snapshot was taken or merged; export the description again"
+            )),
+            _ => vm.warn(format!(
+                "The source now has `{shown}` as disk {label}, which the description does not name"
+            )),
+        }
+    }
+}
+
 /// Whether a disk that both lists have has two versions.
 pub fn differ(these: &[v1::FoundDisk], those: &[v1::FoundDisk]) -> bool {
     these.iter().zip(those).any(|(this, that)| this.version != that.version)
@@ -164,10 +188,17 @@ impl StoppedDisks {
     /// Fails if any disk has changed since it was opened, or if the source has started.
     pub fn check_unchanged(&self) -> Result<(), Error> {
         self.files.lock().check_unchanged()?;
-        if self.source.vm.takes_no_locks || self.has_block_device() {
-            self.source.check_stopped()?;
-        }
-        Ok(())
+        if self.may_run_unnoticed() { self.source.check_stopped() } else { Ok(()) }
+    }
+
+    /// Like [`Self::check_unchanged`], but the source's product need not answer.
+    pub fn check_not_started(&self) -> Result<(), Error> {
+        self.files.lock().check_unchanged()?;
+        if self.may_run_unnoticed() { check_stopped(&self.source.status().state) } else { Ok(()) }
+    }
+
+    fn may_run_unnoticed(&self) -> bool {
+        self.source.vm.takes_no_locks || self.has_block_device()
     }
 }
 

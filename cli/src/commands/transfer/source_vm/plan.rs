@@ -4,12 +4,11 @@
 use std::path::PathBuf;
 
 use bellwether_import::source_vm::qemu::State;
-use bellwether_import::source_vm::read_description;
 use bellwether_import::{Error, Job};
 use bellwether_proto::v1;
 use bellwether_types::text::excerpt;
 
-use super::local_source::{LocalSource, differ, require_off};
+use super::local_source::{LocalSource, compare_disks, differ, require_off};
 use super::search::Description;
 use super::warm_disks::{Outlook, WarmDisks};
 use super::wave::{Planned, sentence};
@@ -132,30 +131,6 @@ impl Planned<Import> {
         Ok(())
     }
 
-    /// Checks the description against the one that its product has now. They may differ on purpose, as after a block
-    /// copy, but not by a snapshot, whose changes the import would miss.
-    fn compare_disks_with(&mut self, present: &[u8]) {
-        let Ok(now) = read_description(&self.work.source.file_name, present) else { return };
-        for v1::SourceDisk { label, file, .. } in now.disks {
-            let described = self.work.source.vm.disks.iter().find(|it| it.label == label);
-            let (label, old) = (excerpt(&label), described.map(|it| it.file.clone()));
-            match old {
-                Some(old) if old == file => {}
-                // libvirt lists the files below an overlay.
-                Some(old) if String::from_utf8_lossy(present).contains(&format!("'{old}'")) => {
-                    self.block(format!(
-                        "disk {label} has got the snapshot `{}`, which the description lacks; export it again",
-                        excerpt(&file)
-                    ));
-                }
-                _ => self.warn(format!(
-                    "The source now has `{}` as disk {label}, which the description does not name",
-                    excerpt(&file)
-                )),
-            }
-        }
-    }
-
     /// Plans a VM whose name a warm import has already.
     async fn plan_repeated(
         &mut self,
@@ -270,9 +245,8 @@ pub async fn plan(
         let survey = survey.await?;
         vm.choose_reader(cluster, survey).await?;
         require_off(&mut vm, &status);
-        if let Some(present) = &status.description {
-            vm.compare_disks_with(present);
-        }
+        let source = vm.work.source.clone();
+        compare_disks(&mut vm, &source, &status);
         return Ok(vm);
     }
     let state = status.state;

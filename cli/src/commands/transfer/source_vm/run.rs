@@ -195,7 +195,7 @@ pub async fn follow_task(
     let (cause, is_created) = tokio::select! {
         done = follow_upload(session, cluster, what, task) => {
             let done = done?;
-            let Some(cause) = why_outdated(&disks).await else { return Ok(done) };
+            let Some(cause) = why_outdated(&disks, StoppedDisks::check_unchanged).await else { return Ok(done) };
             (cause, true)
         }
         cause = until_outdated(&disks) => {
@@ -216,9 +216,12 @@ pub async fn follow_task(
 }
 
 /// Why the uploaded data may no longer be that of the source.
-async fn why_outdated(disks: &Arc<StoppedDisks>) -> Option<String> {
+async fn why_outdated(
+    disks: &Arc<StoppedDisks>,
+    check: fn(&StoppedDisks) -> Result<(), Error>,
+) -> Option<String> {
     let disks = Arc::clone(disks);
-    match spawn_blocking(move || disks.check_unchanged()).await {
+    match spawn_blocking(move || check(&disks)).await {
         Ok(Err(error @ Error::SourceRuns { .. })) => Some(error.to_string()),
         _ => None,
     }
@@ -227,7 +230,7 @@ async fn why_outdated(disks: &Arc<StoppedDisks>) -> Option<String> {
 async fn until_outdated(disks: &Arc<StoppedDisks>) -> String {
     loop {
         sleep(WATCH_INTERVAL).await;
-        if let Some(cause) = why_outdated(disks).await {
+        if let Some(cause) = why_outdated(disks, StoppedDisks::check_not_started).await {
             return cause;
         }
     }

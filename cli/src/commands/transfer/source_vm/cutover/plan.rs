@@ -15,7 +15,7 @@ use crate::args::CutoverArgs;
 use crate::client::{Cluster, Transfers};
 use crate::commands::Session;
 use crate::commands::transfer::source_vm::DISK_DIRS_MAX;
-use crate::commands::transfer::source_vm::local_source::{LocalSource, require_off};
+use crate::commands::transfer::source_vm::local_source::{LocalSource, compare_disks, require_off};
 use crate::commands::transfer::source_vm::search::{self, Description};
 use crate::commands::transfer::source_vm::wave::{Planned, sentence};
 use crate::commands::transfer::warm_copies::{COPYING, this_host};
@@ -74,6 +74,8 @@ pub async fn plan(
         vm.ask(cluster).await?;
     }
     require_off(&mut vm, &status);
+    let source = vm.work.source.clone();
+    compare_disks(&mut vm, &source, &status);
     let is_dump = vm.work.import.product == "libvirt" && given.description.is_none();
     if is_dump && status.description.is_none() && why_stored.is_none() {
         vm.check_dump();
