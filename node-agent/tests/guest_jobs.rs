@@ -175,12 +175,15 @@ async fn a_labelled_rule_is_written_once_and_not_into_a_hibernated_guest() {
     let v2v = StandInV2v::new(programs.path());
     v2v.set(StandInV2v::SUCCEED);
     let lab = lab(Some(v2v.search_path())).await;
-    let disks = ["root", "swap"].map(|name| lab.storage().join(name));
+    let disks = ["root", "swap", "other"].map(|name| lab.storage().join(name));
     write_linux(&disks[0], "ens192");
     debugfs(&disks[0], &["-w"], "ea_set /etc/udev security.selinux system_u:object_r:etc_t:s0");
     let swap = File::create(&disks[1]).unwrap();
     swap.set_len(1 << 20).unwrap();
     run(Command::new("/sbin/mkswap").arg("-q").arg(&disks[1]));
+    // This plain swap area must not be taken for an encrypted one of the guest's.
+    File::create(&disks[2]).unwrap().set_len(1 << 20).unwrap();
+    run(Command::new("/sbin/mkswap").args(["-q", "-L", "plain"]).arg(&disks[2]));
     swap.write_all_at(b"S1SUSPEND\0", 4086).unwrap();
     let before = contents(&disks);
     let report = notes(&lab, naming(&lab, &disks)).await.unwrap();
@@ -203,7 +206,9 @@ async fn a_labelled_rule_is_written_once_and_not_into_a_hibernated_guest() {
     let refusal = notes(&lab, conversion(&lab, &disks)).await.unwrap_err();
     assert!(refusal.message().contains("swap is encrypted"), "{refusal}");
 
-    put("/etc/crypttab", "s /dev/vdb /dev/urandom swap\n");
+    let swap = "/dev/mapper/s none swap sw 0 0\nLABEL=plain none swap sw 0 0";
+    put("/etc/fstab", &format!("/dev/vda / ext4 defaults 0 1\n{swap}\n"));
+    put("/etc/crypttab", "s /dev/vdb /dev/urandom swap\ndata /dev/vdd none luks\n");
     let report = notes(&lab, naming(&lab, &disks)).await.unwrap();
     assert!(
         report.starts_with("wrote") && report.ends_with(&format!("{MAC} is `ens192`")),

@@ -30,7 +30,7 @@ enum Probe {
 
 const VLAN_FILTERING: &str = "a kernel with VLAN filtering";
 
-static PREREQUISITES: [Prerequisite; 13] = [
+static PREREQUISITES: [Prerequisite; 14] = [
     Prerequisite {
         name: "the right to mount",
         probe: Shell("unshare --mount mount -t tmpfs tmpfs /tmp"),
@@ -58,6 +58,13 @@ static PREREQUISITES: [Prerequisite; 13] = [
     Prerequisite {
         name: "root and namespaces",
         probe: Shell("unshare --mount --net --pid --fork setpriv --reuid 1879048193 true"),
+    },
+    Prerequisite {
+        name: "user namespaces and udev",
+        probe: Shell(
+            "test -x /lib/systemd/systemd-udevd && unshare --map-root-user --mount --net --pid --fork \
+                --mount-proc sh -ec 'mount -t sysfs none /sys; ip link add a type veth peer name b'",
+        ),
     },
     Prerequisite {
         name: "loop devices and XFS",

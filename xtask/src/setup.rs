@@ -41,7 +41,7 @@ pub struct Args {
 const PACKAGES: [(&str, &[&str]); 1] = [("cc", &["gcc", "libc6-dev"])];
 /// The packages that only tests need: the reference implementations of ACPI tables and of qcow2, firmware, boot
 /// loaders, and the programs that networks, seeds, imports and guest services are tested against.
-const TEST_PACKAGES: [(&str, &[&str]); 20] = [
+const TEST_PACKAGES: [(&str, &[&str]); 21] = [
     ("vncsnapshot", &["vncsnapshot"]),
     ("swtpm", &["swtpm"]),
     ("/usr/sbin/nft", &["nftables"]),
@@ -50,6 +50,7 @@ const TEST_PACKAGES: [(&str, &[&str]); 20] = [
     ("/sbin/fsck.vfat", &["dosfstools"]),
     ("/sbin/mkfs.xfs", &["xfsprogs"]),
     ("ip", &["iproute2"]),
+    ("udevadm", &["udev"]),
     ("ping", &["iputils-ping"]),
     ("busybox", &["busybox-static"]),
     ("mcopy", &["mtools"]),

@@ -8,6 +8,7 @@ mod linux;
 mod network;
 mod nic_names;
 mod rule;
+mod swap;
 
 use bellwether_proto::v1::{self, mover_output};
 

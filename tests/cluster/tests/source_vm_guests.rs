@@ -71,6 +71,14 @@ async fn a_conversion_is_applied_only_if_it_succeeds() -> Result<()> {
     let mut expected = vec![1; 2 << 20];
     fs::write(&source, &expected)?;
 
+    v2v.set(StandInV2v::SUCCEED);
+    if !Path::new("/usr/bin/guestfish").exists() {
+        site.refused(&format!("{import} --dry-run"), "install virt-v2v, nbdkit and guestfish")
+            .await?;
+    }
+    // The disk has no system, so this is not run.
+    std::os::unix::fs::symlink("/bin/false", programs.path().join("guestfish"))?;
+
     v2v.set("say error 'no root device was found'; exit 1");
     site.refused(&import, "no root device was found").await?;
     leaves_only(&site, &v2v, 0).await?;

@@ -34,6 +34,11 @@ pub struct Findings {
 }
 
 impl Findings {
+    /// A conversion begins by checking with guestfish that the guest is not hibernated.
+    pub fn can_convert(&self) -> bool {
+        self.report.has_virt_v2v && self.report.has_guestfish
+    }
+
     pub fn versions(&self) -> Vec<String> {
         self.report.disks.iter().map(|disk| disk.version.clone()).collect()
     }
@@ -51,7 +56,7 @@ pub async fn examine(controller: &Controller, request: &Request) -> Result<Findi
     for node in nodes.into_iter().take(NODES_ASKED_MAX) {
         match examine_on(controller, request, node).await {
             Ok(findings) if findings.report.not_found.is_empty() => {
-                if findings.report.has_virt_v2v || !request.source.convert {
+                if findings.can_convert() || !request.source.convert {
                     return Ok(findings);
                 }
                 outcome = Ok(findings);

@@ -24,9 +24,10 @@ const NOTES_MAX: usize = 16;
 const NOTE_CHARS_MAX: usize = 600;
 
 pub fn plan(request: &Request, findings: &Findings, reply: &mut v1::VmImportPlan) {
-    if request.source.convert && !findings.report.has_virt_v2v {
+    if request.source.convert && !findings.can_convert() {
         reply.blockers.push(format!(
-            "a conversion needs virt-v2v-in-place; install virt-v2v and nbdkit on node {}, or go without",
+            "a conversion needs virt-v2v-in-place and guestfish; install virt-v2v, nbdkit and guestfish on node {}, \
+             or go without",
             findings.node.name
         ));
     } else if request.source.convert && settings::sector_bytes(request, findings, 0) > 512 {
@@ -35,12 +36,6 @@ pub fn plan(request: &Request, findings: &Findings, reply: &mut v1::VmImportPlan
         reply.blockers.push(text.into());
     } else if request.source.convert {
         reply.differences.push("virt-v2v installs virtio drivers in its guest".into());
-    }
-    if request.source.convert && !findings.report.has_guestfish {
-        reply.warnings.push(format!(
-            "The conversion of a guest fails without guestfish; install it on node {}",
-            findings.node.name
-        ));
     }
     if !may_rename_nics(findings) {
         return;

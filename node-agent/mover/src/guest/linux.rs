@@ -7,6 +7,7 @@ use tonic::Status;
 
 use super::network::Files;
 use super::rule;
+use super::swap::{Crypttab, SwapDevice};
 use crate::failure::{Failure, Result};
 use crate::libguestfs::Guestfish;
 
@@ -69,28 +70,39 @@ fn hibernation(fish: &mut Guestfish, root: &str) -> Result<Option<Hibernation>> 
     if filesystems.lines().any(|it| it.ends_with(HIBERNATION_TYPE)) {
         return Ok(Some(Hibernation::Found));
     }
-    let mut unread = 0;
+    let crypttab = Crypttab::parse(&fish.read("/etc/crypttab")?.unwrap_or_default());
+    // libguestfs may leave a LUKS device out of its list, and cannot recognise one without a header.
+    let has_lasting_key = crypttab.has_lasting_key || filesystems.contains(": crypto_LUKS");
+    let mut outcome = None;
     for line in fish.read("/etc/fstab")?.unwrap_or_default().lines() {
-        let [file, _, "swap", ..] = Vec::from_iter(line.split_whitespace())[..] else { continue };
-        if file.starts_with('#') {
+        let [area, _, "swap", ..] = Vec::from_iter(line.split_whitespace())[..] else { continue };
+        if area.starts_with('#') {
             continue;
         }
-        mount_above(fish, root, file)?;
-        if !is_file(fish, file)? {
-            unread += 1;
-        } else if let Ok(found) =
-            fish.ask("pread", &[file.as_bytes(), b"10", SWAP_SIGNATURE_OFFSET])?
-            && HIBERNATION_SIGNATURES.iter().any(|it| found.starts_with(it))
-        {
-            return Ok(Some(Hibernation::Found));
+        mount_above(fish, root, area)?;
+        if is_file(fish, area)? {
+            let found = fish.ask("pread", &[area.as_bytes(), b"10", SWAP_SIGNATURE_OFFSET])?;
+            if found.is_ok_and(|it| HIBERNATION_SIGNATURES.iter().any(|sign| it.starts_with(sign)))
+            {
+                return Ok(Some(Hibernation::Found));
+            }
+        } else if has_lasting_key && !is_harmless_swap(fish, crypttab.swap_device(area))? {
+            outcome = Some(Hibernation::Possible);
         }
     }
-    let crypttab = fish.read("/etc/crypttab")?.unwrap_or_default();
-    Ok(if may_hide_swap(unread, &filesystems, &crypttab) {
-        Some(Hibernation::Possible)
-    } else {
-        None
-    })
+    Ok(outcome)
+}
+
+/// Whether this device cannot hide a hibernation. The caller has found none on the devices that can be read.
+fn is_harmless_swap(fish: &mut Guestfish, device: SwapDevice<'_>) -> Result<bool> {
+    let path = match device {
+        SwapDevice::Partition | SwapDevice::RandomKey => return Ok(true),
+        SwapDevice::Uuid(uuid) => fish.ask("findfs-uuid", &[uuid.as_bytes()])?,
+        SwapDevice::Label(label) => fish.ask("findfs-label", &[label.as_bytes()])?,
+        SwapDevice::Path(path) => Ok(path.into()),
+    };
+    let Ok(path) = path else { return Ok(false) };
+    Ok(fish.ask("vfs-type", &[path.trim_ascii()])?.is_ok_and(|it| it.trim_ascii() == b"swap"))
 }
 
 /// Mounts the guest's other file systems on the way to `file`, read-only. One that cannot be mounted is left out.
@@ -103,25 +115,6 @@ fn mount_above(fish: &mut Guestfish, root: &str, file: &str) -> Result<()> {
         let _else_unread = fish.ask("mount-ro", &[device.as_bytes(), at.as_bytes()])?;
     }
     Ok(())
-}
-
-/// Whether one of the swap areas that are no readable file may be encrypted with a key that outlasts a boot.
-fn may_hide_swap(areas: usize, filesystems: &str, crypttab: &str) -> bool {
-    let mut visible = filesystems.lines().filter(|it| it.ends_with(": swap")).count();
-    // libguestfs may leave a LUKS device out of its list, and cannot recognise one without a header.
-    let mut has_lasting_key = filesystems.contains(": crypto_LUKS");
-    for line in crypttab.lines() {
-        match Vec::from_iter(line.split_whitespace())[..] {
-            [] => {}
-            [name, ..] if name.starts_with('#') => {}
-            [_, _, "/dev/urandom" | "/dev/random", options] if options.contains("swap") => {
-                visible += 1
-            }
-            [_, _, "/dev/urandom" | "/dev/random", ..] => {}
-            _ => has_lasting_key = true,
-        }
-    }
-    has_lasting_key && areas > visible
 }
 
 impl Root {
@@ -203,19 +196,4 @@ fn text(fish: &mut Guestfish, command: &str, arguments: &[&str]) -> Result<Strin
 
 fn failed(why: impl ToString) -> Failure {
     Failure(Status::failed_precondition(why.to_string()))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_swap_behind_a_lasting_key_can_hide_a_hibernation() {
-        let (plain, luks) = ("/dev/sda1: ext4\n/dev/sda2: swap", "/dev/sda2: crypto_LUKS");
-        let (lasting, random) = ("s /dev/sda2 none luks", "# a b\ns /dev/sda2 /dev/urandom swap");
-        assert!(may_hide_swap(1, luks, "") && may_hide_swap(1, "", lasting));
-        assert!(may_hide_swap(2, plain, lasting));
-        assert!(!may_hide_swap(1, plain, lasting) && !may_hide_swap(0, luks, lasting));
-        assert!(!may_hide_swap(1, luks, random) && !may_hide_swap(1, "", ""));
-    }
 }

@@ -57,25 +57,60 @@ pub struct Plan {
 pub struct Rename {
     mac: Mac,
     name: String,
-    /// Whether another NIC may have the name until it is renamed too.
-    waits: bool,
+    order: Order,
     /// Whether another NIC gets the name of this one's slot.
     gives_up_slot_name: bool,
+}
+
+/// udev renames one NIC at a time, and fails if the name is in use.
+enum Order {
+    AtOnce,
+    /// Another NIC may have the name until it is renamed too.
+    AfterHolder,
+    /// That NIC in turn waits for this one's name.
+    ThroughOtherName,
+}
+
+impl Rename {
+    fn rules(&self) -> String {
+        let Self { mac, name, order, gives_up_slot_name } = self;
+        // VLANs, bonds and bridges can have the same address, but no driver. The rule does not match the kernel's
+        // name, because the initramfs may have changed it.
+        let mut start = format!(
+            r#"SUBSYSTEM=="net", ACTION=="add", DRIVERS=="?*", ATTR{{address}}=="{mac}", NAME=="", "#
+        );
+        if *gives_up_slot_name {
+            // Otherwise it would keep that as an alternative name.
+            start += r#"ENV{ID_NET_NAME_SLOT}="", "#;
+        }
+        let wait = format!(
+            "for i in 1 2 3 4 5 6 7 8 9 10; do test -e /sys/class/net/{name} -a %k != {name} && sleep 1; done"
+        );
+        let first = match order {
+            Order::AtOnce => start,
+            Order::AfterHolder => format!(r#"{start}PROGRAM="/bin/sh -c '{wait}; true'", "#),
+            // `RUN` follows udev's own rename, and ends before a network manager can bring the NIC up. The second
+            // event, which only the last rule matches, is for those who act on the final name, such as ifupdown.
+            Order::ThroughOtherName => {
+                let other = address_name(*mac);
+                let rename = format!(
+                    "PATH=/usr/sbin:/usr/bin:/sbin:/bin; {wait}; ip link set dev {other} name {name} && echo add \
+                     >/sys/class/net/{name}/uevent"
+                );
+                format!(r#"{start}KERNEL!="{name}", NAME="{other}", RUN+="/bin/sh -c '{rename}'""#)
+                    + &format!("\n{start}")
+            }
+        };
+        format!("{first}NAME=\"{name}\"\n")
+    }
 }
 
 impl Plan {
     /// The NICs are in the order of their slots here.
     pub fn new(nics: &[Nic], settings: &Configuration) -> Self {
         let mut plan = Self::default();
-        let mut names = choose_names(nics, settings);
+        let names = choose_names(nics, settings);
         plan.report_unassigned(nics, &names, settings);
-        // udev renames one NIC at a time, and fails if the name is in use.
-        for index in Vec::from_iter((0..nics.len()).filter(|it| is_in_cycle(&names, *it))) {
-            let (mac, name) = (nics[index].mac, names[index].take().unwrap_or_default());
-            if !settings.renamed.contains_key(&mac) {
-                plan.problems.push(format!("{mac} would have to swap names to be `{name}`"));
-            }
-        }
         for (index, nic) in nics.iter().enumerate() {
             let own = slot_name(index);
             let is_wanted = |name: &str| {
@@ -85,13 +120,18 @@ impl Plan {
                 _ if settings.renamed.contains_key(&nic.mac) => continue,
                 Some(name) if *name == own => continue,
                 Some(name) => name.clone(),
-                // systemd's own name for an address, which no other NIC can want.
-                None if is_wanted(&own) => format!("enx{}", nic.mac).replace(':', ""),
+                None if is_wanted(&own) => address_name(nic.mac),
                 None => continue,
             };
-            let waits = first_holder(&name, nics.len()).is_some_and(|holder| holder != index);
+            let order = if is_in_cycle(&names, index) {
+                Order::ThroughOtherName
+            } else if first_holder(&name, nics.len()).is_some_and(|holder| holder != index) {
+                Order::AfterHolder
+            } else {
+                Order::AtOnce
+            };
             let gives_up_slot_name = is_wanted(&own);
-            plan.renames.push(Rename { mac: nic.mac, name, waits, gives_up_slot_name });
+            plan.renames.push(Rename { mac: nic.mac, name, order, gives_up_slot_name });
         }
         plan
     }
@@ -117,23 +157,7 @@ impl Plan {
     /// The rule file. It keeps the lines of an earlier one, which [`Self::new`] has respected.
     pub fn file(&self, old_text: Option<String>) -> String {
         let mut text = old_text.map_or(HEADER.into(), |old| format!("{}\n", old.trim_end()));
-        for Rename { mac, name, waits, gives_up_slot_name } in &self.renames {
-            // VLANs, bonds and bridges can have the same address, but no driver. The rule does not match the kernel's
-            // name, because the initramfs may have changed it.
-            text += &format!(
-                r#"SUBSYSTEM=="net", ACTION=="add", DRIVERS=="?*", ATTR{{address}}=="{mac}", NAME=="", "#
-            );
-            if *waits {
-                text += &format!(
-                    r#"PROGRAM="/bin/sh -c 'for i in 1 2 3 4 5 6 7 8 9 10; do test -e /sys/class/net/{name} -a %k != {name} && sleep 1; done; true'", "#
-                );
-            }
-            if *gives_up_slot_name {
-                // Otherwise it would keep that as an alternative name.
-                text += r#"ENV{ID_NET_NAME_SLOT}="", "#;
-            }
-            text += &format!("NAME=\"{name}\"\n");
-        }
+        text.extend(self.renames.iter().map(Rename::rules));
         text
     }
 
@@ -188,6 +212,11 @@ fn assign<'a>(
 /// The name that systemd gives a NIC here.
 fn slot_name(index: usize) -> String {
     format!("ens{}", FIRST_SLOT + index)
+}
+
+/// systemd's own name for an address, which no other NIC can want.
+fn address_name(mac: Mac) -> String {
+    format!("enx{mac}").replace(':', "")
 }
 
 /// The NIC that may have this name, from the kernel or from the initramfs, before any rule applies.

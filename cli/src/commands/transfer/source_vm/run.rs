@@ -192,46 +192,48 @@ pub async fn follow_task(
     if session.global.detach {
         return Ok(v1::WorkProgress { task, ..Default::default() });
     }
-    let (cause, is_created) = tokio::select! {
+    tokio::select! {
         done = follow_upload(session, cluster, what, task) => {
             let done = done?;
-            let Some(cause) = why_outdated(&disks, StoppedDisks::check_unchanged).await else { return Ok(done) };
-            (cause, true)
+            let checked = Arc::clone(&disks);
+            let checked = spawn_blocking(move || checked.check_unchanged()).await;
+            checked.unwrap_or(Err(Error::Cancelled)).map_err(|error| created_in_doubt(&error))?;
+            Ok(done)
         }
-        cause = until_outdated(&disks) => {
+        cause = until_started(&disks) => {
             session.signals.defer(Interrupt::new(session)?);
-            match cancel_task(cluster, task).await {
-                Ok(ended) => (cause, ended.outcome == "done"),
-                Err(unfinished) => return Err(unfinished.details([cause])),
-            }
+            Err(match cancel_task(cluster, task).await {
+                Ok(ended) if ended.outcome == "done" => created_in_doubt(&cause),
+                Ok(_) => Failure::new(Exit::Refused, format!("cannot {what}: {cause}"))
+                    .remedy("shut the source down, keep it off, and repeat the command"),
+                Err(unfinished) => unfinished.details([cause.to_string()]),
+            })
         }
-    };
-    Err(if is_created {
-        Failure::new(Exit::Unknown, format!("the VM was created, but {cause}"))
-            .remedy("never run both; stop the source, or delete the VM and import it again")
-    } else {
-        Failure::new(Exit::Refused, format!("cannot {what}: {cause}"))
-            .remedy("shut the source down, keep it off, and repeat the command")
-    })
-}
-
-/// Why the uploaded data may no longer be that of the source.
-async fn why_outdated(
-    disks: &Arc<StoppedDisks>,
-    check: fn(&StoppedDisks) -> Result<(), Error>,
-) -> Option<String> {
-    let disks = Arc::clone(disks);
-    match spawn_blocking(move || check(&disks)).await {
-        Ok(Err(error @ Error::SourceRuns { .. })) => Some(error.to_string()),
-        _ => None,
     }
 }
 
-async fn until_outdated(disks: &Arc<StoppedDisks>) -> String {
+/// The VM exists, but the uploaded data may no longer be that of the source.
+fn created_in_doubt(error: &Error) -> Failure {
+    let (doubt, remedy) = match error {
+        Error::SourceRuns { .. } => ("", "stop the source, or delete the VM and import it again"),
+        _ => (
+            "the source could not be checked afterwards: ",
+            "check that the source has stayed off; if not, delete the VM and import it again",
+        ),
+    };
+    Failure::new(Exit::Unknown, format!("the VM was created, but {doubt}{error}"))
+        .remedy(format!("never run both; {remedy}"))
+}
+
+/// A check that fails for another reason is repeated, and the one after the task reports it.
+async fn until_started(disks: &Arc<StoppedDisks>) -> Error {
     loop {
         sleep(WATCH_INTERVAL).await;
-        if let Some(cause) = why_outdated(disks, StoppedDisks::check_not_started).await {
-            return cause;
+        let disks = Arc::clone(disks);
+        if let Ok(Err(error @ Error::SourceRuns { .. })) =
+            spawn_blocking(move || disks.check_not_started()).await
+        {
+            return error;
         }
     }
 }
@@ -269,4 +271,17 @@ async fn wait_for_start(
     let left = OnInterrupt::Leave(unfinished(task, "stopped waiting", "continues"));
     let last = Follower::of_task(session, cluster, task).last(left).await?;
     check_tasks(last.task.as_slice())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_source_that_cannot_be_checked_leaves_the_outcome_unknown() {
+        let source = std::io::Error::other("stale handle");
+        let failure = created_in_doubt(&Error::Open { path: "/a".into(), source });
+        assert_eq!(failure.exit, Exit::Unknown);
+        assert!(format!("{failure:?}").contains("could not be checked"), "{failure:?}");
+    }
 }

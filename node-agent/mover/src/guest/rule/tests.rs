@@ -1,3 +1,5 @@
+use std::process::Command;
+
 use super::*;
 use crate::guest::network::tests::read;
 
@@ -78,10 +80,38 @@ fn a_nic_waits_for_a_name_that_another_has_here() {
 }
 
 #[test]
-fn a_swap_of_names_is_reported_instead_of_written() {
-    let plan = plan(&["eth1", "eth0", "eth2"], &[(INTERFACES, "auto eth0 eth1 eth2")]);
-    assert_eq!(plan.summary(), "52:54:00:aa:00:02 is `eth2`");
-    assert_eq!(plan.problems.len(), 2);
+fn a_swap_of_names_is_found_again_by_a_repeated_job() {
+    let (nics, settings) = (["eth1", "eth0"], (INTERFACES, "auto eth0 eth1"));
+    assert_eq!(renames(&nics, &[settings]), "0=eth1 1=eth0");
+    let text = plan(&nics, &[settings]).file(None);
+    assert_eq!(renames(&nics, &[settings, (PATH, &text)]), "");
+}
+
+/// Runs udev with only the rule file `$1`, on four NICs, and prints their addresses by name.
+const UDEV: &str = r#"
+mount -t sysfs none /sys
+for directory in /run /etc/udev /lib/udev/rules.d; do mount -t tmpfs none $directory; done
+mkdir /etc/udev/rules.d
+printf %s "$1" >/etc/udev/rules.d/76-test.rules
+for n in 0 1 2 3; do ip link add eth$n address 52:54:00:aa:00:0$n type veth peer name peer$n; done
+/lib/systemd/systemd-udevd --daemon --children-max 8 --resolve-names never
+udevadm trigger --action add --subsystem-match net
+udevadm settle
+cat /sys/class/net/eth[0-3]/address
+"#;
+
+#[test]
+#[ignore = "needs user namespaces and udev"]
+fn udev_swaps_the_names_of_nics() {
+    let settings = (INTERFACES, "auto eth0 eth1 eth2 eth3");
+    let text = plan(&["eth1", "eth2", "eth0", "eth3"], &[settings]).file(None);
+    // A veth has no driver.
+    let text = text.replace(r#"DRIVERS=="?*", "#, "");
+    let mut unshare = Command::new("unshare");
+    unshare.args(["--map-root-user", "--mount", "--net", "--pid", "--fork", "--mount-proc"]);
+    let output = unshare.args(["sh", "-ec", UDEV, "sh", &text]).output().unwrap();
+    let addresses = String::from_utf8_lossy(&output.stdout).replace("52:54:00:aa:00:0", "");
+    assert_eq!(addresses, "2\n0\n1\n3\n", "{output:?}");
 }
 
 #[test]

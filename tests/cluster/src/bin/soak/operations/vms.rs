@@ -314,6 +314,11 @@ async fn import_source_vm(soak: &mut Soak) -> Result<()> {
     if soak.rng.one_in(2) {
         fs::write(&disk, soak.random_disk())?;
         soak.command(site, &format!("{line} --warm")).await?;
+        if soak.rng.one_in(3) {
+            // The name and the MAC address are free again afterwards, and the source is whole.
+            soak.command(site, &format!("vm cutover {name} --discard --yes")).await?;
+            soak.command(site, &format!("{line} --warm")).await?;
+        }
         fs::write(&disk, &data)?;
         // After a fault the soak waits for all tasks to end, which that of a warm copy never does by itself.
         let cutover = soak.step(site, format!("vm cutover {name} --yes")).uninterrupted();
