@@ -45,6 +45,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "definition.proto",
         "encryption.proto",
         "incident.proto",
+        "lun.proto",
     ];
     for file in files {
         println!("cargo::rerun-if-changed=proto/{file}");

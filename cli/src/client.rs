@@ -41,6 +41,7 @@ pub type Directories = v1::directories_client::DirectoriesClient<Connection>;
 pub type Ceph = v1::managed_ceph_client::ManagedCephClient<Connection>;
 pub type Diagnostics = v1::diagnostics_client::DiagnosticsClient<Connection>;
 pub type Encryption = v1::encryption_client::EncryptionClient<Connection>;
+pub type Luns = v1::luns_client::LunsClient<Connection>;
 pub type Machines = v1::machines_client::MachinesClient<Connection>;
 pub type Maintenance = v1::maintenance_client::MaintenanceClient<Connection>;
 pub type Monitoring = v1::monitoring_client::MonitoringClient<Connection>;
@@ -88,7 +89,7 @@ macro_rules! services {
 services!(ChannelTimes::default() => Client, Machines, Networks, Replications, Shutdowns, Sites);
 services!(ChannelTimes::default() => Directories, Monitoring, Notifications, Pools, Sessions, Users);
 services!(ChannelTimes::default() => Availability, Incidents, Standbys, Tasks);
-services!(ChannelTimes::bulk() => BackupRecovery, Ceph, ConfigurationBackups, Diagnostics, Encryption);
+services!(ChannelTimes::bulk() => BackupRecovery, Ceph, ConfigurationBackups, Diagnostics, Encryption, Luns);
 services!(ChannelTimes::default() => Maintenance);
 services!(ChannelTimes::default() => Authority);
 services!(ChannelTimes::bulk() => Audit, Backups, Recovery, RecoveryPlans, Screens, Storages, Transfers);

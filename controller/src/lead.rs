@@ -32,6 +32,7 @@ const JOBS: &[&tasks::Job] = &[
     &storage::volumes::CREATE_DISK,
     &storage::ceph::disks::ADD,
     &storage::ceph::disks::REMOVE,
+    &storage::luns::add::ADD,
     &vms::clone::CLONE,
     &vms::disk_checkpoints::DISK_CHECKPOINT,
     &vms::disk_checkpoints::REVERT,
@@ -61,6 +62,7 @@ type Loop = (&'static str, fn(Arc<Controller>) -> BoxFuture<'static, ()>);
 /// The loops that a new leader starts first, before it finishes any recovery from a lost quorum.
 const FIRST_LOOPS: &[Loop] = &[
     ("voters", |it| Box::pin(voters::reconcile_voters(it))),
+    ("luns", |it| Box::pin(storage::luns::reconcile_luns(it))),
     ("lost-controllers", |it| Box::pin(recovery::shut_out::notify_lost(it))),
 ];
 

@@ -19,6 +19,7 @@ use bellwether_proto::v1::host_faults_server::HostFaultsServer;
 use bellwether_proto::v1::host_files_server::HostFilesServer;
 use bellwether_proto::v1::host_guests_server::HostGuestsServer;
 use bellwether_proto::v1::host_keys_server::HostKeysServer;
+use bellwether_proto::v1::host_luns_server::HostLunsServer;
 use bellwether_proto::v1::host_managed_ceph_server::HostManagedCephServer;
 use bellwether_proto::v1::host_networks_server::HostNetworksServer;
 use bellwether_proto::v1::host_screens_server::HostScreensServer;
@@ -48,6 +49,7 @@ use crate::host_commands::CommandsService;
 use crate::jail::Jail;
 use crate::keys::Keys;
 use crate::launch::Launcher;
+use crate::luns::{Luns, LunsService};
 use crate::networks::{self, NetworksService};
 use crate::node::Node;
 use crate::numa::{self, Numa};
@@ -191,6 +193,10 @@ fn services(
         .add_service(guarded(crate::recovery::server(Arc::clone(node))))
         .add_service(guarded(networks))
         .add_service(guarded(HostCommandsServer::new(commands)))
+        .add_service(guarded(HostLunsServer::new(LunsService(Luns::open(
+            Arc::clone(node),
+            config,
+        )))))
         .add_service(guarded(HostCephServer::new(CephService(Arc::clone(ceph)))))
         .add_service(guarded(HostUsageServer::new(UsageService::new(Arc::clone(&node.runtime)))))
 }
@@ -219,6 +225,7 @@ fn own_capabilities(config: &AgentConfig) -> Vec<String> {
         capability::FAULT_TOLERANCE,
         capability::SAFEGUARDS,
         capability::TRUNK_NICS,
+        capability::LUN_STORAGE,
     ];
     let mut capabilities = Vec::from(always.map(String::from));
     capabilities.extend(Setting::named().map(Setting::agent_capability));

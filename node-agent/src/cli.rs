@@ -63,6 +63,9 @@ pub enum Command {
     /// Run one backup job, given on standard input (the agent uses this to start data movers).
     #[command(name = bellwether_mover::process::SUBCOMMAND, hide = true)]
     Mover(bellwether_mover::Settings),
+    /// Serve a SAN LUN to the cluster's nodes (the agent uses this).
+    #[command(name = crate::luns::server::SUBCOMMAND, hide = true)]
+    ServeLun(crate::luns::server::Settings),
     /// Run the maintenance command that is described in a directory (the agent uses this).
     #[command(name = crate::host_commands::runner::SUBCOMMAND, hide = true)]
     RunHostCommand { dir: PathBuf },

@@ -221,6 +221,9 @@ fn open_device(disk: &DiskSpec) -> Result<File, FileProblem> {
         return Err(FileProblem::UnstableDeviceName);
     }
     let file = File::open(&disk.path).map_err(FileProblem::Open)?;
+    if crate::luns::is_storage(&disk.path) {
+        return Err(FileProblem::LunOfStorage);
+    }
     if !disk.read_only {
         DiskLock::check_lun(&file).map_err(FileProblem::Lun)?;
     }

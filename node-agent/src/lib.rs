@@ -18,6 +18,7 @@
 //! - [`heartbeat`]: the storage heartbeat, and handover when this node is isolated from the controllers.
 //! - [`storage`], [`inspect`], [`owner_fencing`]: the shared storage, and how it fences this node.
 //! - [`ceph`]: fencing on CephFS.
+//! - `luns`: mounts and serves the SAN LUNs that are storages.
 //! - [`host_commands`]: the commands and the reboot of a rolling maintenance.
 //! - [`networks`]: the bridges, VXLAN, DHCP and firewall rules of managed networks.
 //! - `backups`: starts the data movers, and relays their messages.
@@ -35,6 +36,7 @@ pub mod ceph;
 pub mod cli;
 pub mod clock;
 pub mod config;
+mod daemon;
 mod diagnostics;
 mod failpoints;
 pub mod fencing;
@@ -50,6 +52,7 @@ pub mod keys;
 pub mod launch;
 pub mod leave;
 mod lookups;
+mod luns;
 mod migration;
 pub mod networks;
 pub mod node;

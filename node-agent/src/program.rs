@@ -34,6 +34,10 @@ pub fn main() -> ExitCode {
             set_up();
             report(bellwether_mover::process::main(settings).context("run a data mover"))
         }
+        Command::ServeLun(settings) => {
+            set_up();
+            report(crate::luns::server::main(settings).context("serve a LUN"))
+        }
         other => report(start(other)),
     }
 }
@@ -80,7 +84,7 @@ fn carry_out(runtime: &Runtime, command: Command) -> anyhow::Result<()> {
         }
         Command::Run(args) => runtime.block_on(run(args)),
         Command::Leave(args) => runtime.block_on(leave(args)),
-        Command::RunHostCommand { .. } => Ok(()),
+        Command::RunHostCommand { .. } | Command::ServeLun(_) => Ok(()),
         Command::ExecVmm { .. } | Command::Jailer | Command::Mover(_) => Ok(()),
     }
 }

@@ -88,7 +88,7 @@ impl Timeline {
 fn moment(world: &World, state: &State, at_ms: u64) -> Moment {
     let vms = state.vms.values().map(|vm| (vm.spec.name.clone(), seen(world, vm))).collect();
     let nodes = state.nodes.values().map(|node| {
-        let phase = node.phase(state.load_of(node.id)).as_str();
+        let phase = state.phase_of(node).as_str();
         (node.id.0, NodeSeen { phase, quarantined: node.quarantined_until.is_some() })
     });
     Moment { at_ms, vms, nodes: nodes.collect() }

@@ -30,13 +30,14 @@ Usage: cargo xtask lab [--profile PROFILE] [--hosts SYSTEM] <command> [options]
 Commands:
   up         Boot the hosts, form a cluster, and open a prompt
              [--nodes N]  hosts besides the storage server, 1 to 5 (default 3)
-             [--storage nfs|ceph|own]  the shared storage (default nfs); ceph needs root; own is managed Ceph
+             [--storage nfs|ceph|own|lun]  the shared storage (default nfs); ceph needs root; own is managed
+                          Ceph; lun is an iSCSI LUN that the nodes serve
              [--keep]     leave it running in the background
              [--debian]   with the image for the step `vm NAME from a debian image`
              [--cloud]    with the image for `import cloud image NAME`, and the network `default`
              [--libvirt]  with the host for `vm NAME under libvirt`; needs root
   run        Run scenarios: `run power-loss freeze-and-thaw`, `run FILE`, `run --standard`, `run --all`
-             [--nodes N] [--storage nfs|ceph|own]  as for `up`
+             [--nodes N] [--storage nfs|ceph|own|lun]  as for `up`
              [--json]     print what was measured
              [--times N]  run each of them N times
   scenarios  List the scenarios

@@ -30,7 +30,7 @@ enum Probe {
 
 const VLAN_FILTERING: &str = "a kernel with VLAN filtering";
 
-static PREREQUISITES: [Prerequisite; 14] = [
+static PREREQUISITES: [Prerequisite; 15] = [
     Prerequisite {
         name: "the right to mount",
         probe: Shell("unshare --mount mount -t tmpfs tmpfs /tmp"),
@@ -64,6 +64,13 @@ static PREREQUISITES: [Prerequisite; 14] = [
         probe: Shell(
             "test -x /lib/systemd/systemd-udevd && unshare --map-root-user --mount --net --pid --fork \
                 --mount-proc sh -ec 'mount -t sysfs none /sys; ip link add a type veth peer name b'",
+        ),
+    },
+    Prerequisite {
+        name: "a kernel with egress filters",
+        probe: Shell(
+            "PATH=$PATH:/usr/sbin unshare --map-root-user --net sh -ec 'python3 -V; ip link add a type veth peer name b; \
+                nft \"table netdev t { chain c { type filter hook egress device lo priority 0; }; }\"'",
         ),
     },
     Prerequisite {

@@ -18,13 +18,16 @@ use clap::Args;
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  bell setup\n  \
     bell setup --storage /srv/bellwether --address 10.0.0.1\n  \
+    bell setup --lun 36001405e8f2b1c7d9a04f3b8c5d6e7f0 --lun-network 10.0.1.0/24\n  \
     bell setup --ceph-disk /dev/sdb --ceph-network 10.0.1.0/24\n  \
     bell setup --dir /home/ada/bw --no-network")]
 pub struct SetupArgs {
     /// An existing directory for disks and VM state; further hosts must mount it at the same path [default: a new
     /// local directory, /var/lib/bellwether/storage]
-    #[arg(long, value_name = "DIR", conflicts_with = "ceph_disk")]
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["ceph_disk", "lun"])]
     pub storage: Option<PathBuf>,
+    #[command(flatten)]
+    pub san: super::LunArgs,
     /// The subnet for Ceph's traffic, in which every host needs an address [default: the hosts' own addresses]
     #[arg(long, value_name = "CIDR", requires = "ceph_disk")]
     pub ceph_network: Option<Cidr>,
@@ -41,7 +44,7 @@ pub struct SetupArgs {
 /// Add this host to a cluster
 ///
 /// Get the token with `bell cluster join-token` on the cluster's first host, and mount the cluster's storage here at
-/// the same path, unless it is managed Ceph.
+/// the same path, unless it is a SAN LUN or managed Ceph.
 /// This host becomes a node, and also a controller if the cluster had fewer than three when the token
 /// was made. A token made with --role gives only that role. Run it as root, unless you give --dir.
 ///
@@ -87,8 +90,8 @@ pub struct HostArgs {
     /// again
     #[arg(long, value_name = "DEVICE")]
     pub ceph_disk: Vec<String>,
-    /// Destroy the data on this --ceph-disk; can be repeated
-    #[arg(long, value_name = "DEVICE", requires = "ceph_disk")]
+    /// Destroy the data on this --ceph-disk, or on the LUN with this WWID; can be repeated
+    #[arg(long, value_name = "DEVICE")]
     pub erase: Vec<String>,
 }
 

@@ -2,22 +2,37 @@
 
 use std::path::PathBuf;
 
-use clap::Subcommand;
+use bellwether_types::lun::parse_wwid;
+use bellwether_types::network::Cidr;
+use clap::{Args, Subcommand};
 
 #[derive(Subcommand, Debug)]
 pub enum StorageCommand {
-    /// Add a shared directory as a storage
+    /// Add a shared directory or a SAN LUN as a storage
     ///
-    /// Mount it at the same path on every node first. The cluster checks that all online nodes see the same files
-    /// there.
-    #[command(after_help = "Example:\n  bell storage add fast --path /mnt/nvme-nfs")]
+    /// Mount a directory at the same path on every node first. The cluster checks that all online nodes see the same
+    /// files there.
+    ///
+    /// A LUN must be visible on every node; `bell storage luns` lists them. The cluster formats it, one node serves it,
+    /// and all mount it by themselves. Another node takes over if that one fails.
+    #[command(after_help = "Examples:\n  bell storage add fast --path /mnt/nvme-nfs\n  \
+        bell storage add san --lun 36001405e8f2b1c7d9a04f3b8c5d6e7f0 --lun-network 10.0.1.0/24")]
     Add {
         /// A name for the storage
         name: String,
         /// Its absolute path on the nodes
         #[arg(long, value_name = "DIR", value_parser = node_directory)]
-        path: PathBuf,
+        #[arg(required_unless_present = "lun", conflicts_with = "lun")]
+        path: Option<PathBuf>,
+        #[command(flatten)]
+        san: LunArgs,
+        /// Destroy the data on the LUN; give its WWID again
+        #[arg(long, value_name = "WWID", requires = "lun")]
+        erase: Option<String>,
     },
+    /// List the SAN LUNs that the nodes see, and whether each can become a storage
+    #[command(after_help = "Example:\n  bell storage luns")]
+    Luns,
     /// List the storages with their free space, and check them from every online node
     #[command(after_help = "Example:\n  bell storage list")]
     List,
@@ -40,6 +55,8 @@ pub enum StorageCommand {
         encrypt: String,
     },
     /// Remove a storage that holds no managed disk or image; no file is deleted
+    ///
+    /// A LUN is unmounted on all nodes, and stays reserved for this cluster. Adding it again brings its files back.
     #[command(after_help = "Example:\n  bell storage remove fast")]
     Remove {
         /// The storage's name
@@ -48,16 +65,23 @@ pub enum StorageCommand {
     /// Move the default storage to another directory
     ///
     /// Use this to switch from a local directory to shared storage before you add a second host. A cluster of several
-    /// nodes can move it only to managed Ceph. All VMs must be off. The files are copied, and the old directory is left
+    /// nodes can move it only to a SAN LUN or managed Ceph. All VMs must be off. The files are copied, and the old directory is left
     /// for you to delete.
-    #[command(after_help = "Example:\n  bell storage move default --to /mnt/nfs/bellwether")]
+    #[command(after_help = "Examples:\n  bell storage move default --to /mnt/nfs/bellwether\n  \
+        bell storage move default --lun 36001405e8f2b1c7d9a04f3b8c5d6e7f0")]
     Move {
         /// The storage; only `default` can be moved
         #[arg(value_parser = ["default"], hide_possible_values = true)]
         name: String,
         /// The absolute path of an existing, empty directory on the node
         #[arg(long, value_name = "DIR", value_parser = node_directory)]
-        to: PathBuf,
+        #[arg(required_unless_present = "lun", conflicts_with = "lun")]
+        to: Option<PathBuf>,
+        #[command(flatten)]
+        san: LunArgs,
+        /// Destroy the data on the LUN; give its WWID again
+        #[arg(long, value_name = "WWID", requires = "lun")]
+        erase: Option<String>,
     },
     /// Run a replicated storage on the nodes' own disks
     ///
@@ -69,6 +93,22 @@ pub enum StorageCommand {
         after_help = "Examples:\n  bell storage ceph disks\n  bell storage ceph add-disk n1 /dev/sdb\n  bell storage ceph status"
     )]
     Ceph(super::CephCommand),
+}
+
+#[derive(Args, Debug)]
+pub struct LunArgs {
+    /// The WWID of a blank iSCSI or Fibre Channel LUN that every node sees, as `multipath -ll` shows it
+    #[arg(long, value_name = "WWID", value_parser = wwid)]
+    pub lun: Option<String>,
+    /// The subnet on whose interfaces the nodes reach the LUN's server. It must be one Ethernet segment or VLAN
+    /// [default: that of the nodes' own addresses]
+    #[arg(long, value_name = "CIDR", requires = "lun")]
+    pub lun_network: Option<Cidr>,
+}
+
+fn wwid(text: &str) -> Result<String, &'static str> {
+    parse_wwid(text)
+        .ok_or("give a WWID as `multipath -ll` or `bell storage luns` shows it, not a device")
 }
 
 /// Requires an absolute path, because this machine's working directory means nothing on the nodes.

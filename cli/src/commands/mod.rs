@@ -18,6 +18,7 @@ mod event;
 mod image;
 mod incident;
 mod log;
+mod luns;
 mod maintain;
 mod network;
 mod node;

@@ -18,6 +18,7 @@ mod create;
 mod host;
 mod host_token;
 mod join;
+mod lun;
 mod network;
 mod not_ready;
 mod process;

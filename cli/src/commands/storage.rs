@@ -6,7 +6,7 @@ use bellwether_proto::v1;
 use bellwether_types::size::describe;
 use serde_json::{Value, json};
 
-use super::{Session, work};
+use super::{Session, luns, work};
 use crate::args::StorageCommand;
 use crate::client::{Cluster, Encryption, Storages};
 use crate::exit::{Exit, Failure, Subject};
@@ -15,13 +15,20 @@ use crate::output::{Sheet, Table, ToJson, coarse, escape};
 pub async fn run(session: &Session<'_>, command: StorageCommand) -> Result<(), Failure> {
     let cluster = session.cluster()?;
     match command {
-        StorageCommand::Add { name, path } => {
+        StorageCommand::Add { name, path, san, erase } => {
+            if let Some(request) = luns::request(&san, erase.as_ref(), None) {
+                let request = v1::AddLunRequest { name, detach: session.global.detach, ..request };
+                luns::add(session, &cluster, &request).await?;
+                return show(session, &get(&cluster, &request.name).await?);
+            }
+            let path = path.unwrap_or_default();
             let what = format!("add storage {name}");
             let request = v1::AddStorageRequest { name, path: path.display().to_string() };
             let call = async |mut client: Storages| client.add_storage(request.clone()).await;
             show(session, &cluster.change(&what, &Subject::Cluster, call).await?)
         }
         StorageCommand::Ceph(command) => super::ceph::run(session, &cluster, command).await,
+        StorageCommand::Luns => luns::list(session, &cluster).await,
         StorageCommand::List => list(session, &find(&cluster, "").await?),
         StorageCommand::Show { name } => show(session, &get(&cluster, &name).await?),
         StorageCommand::Set { name, encrypt } => {
@@ -39,7 +46,13 @@ pub async fn run(session: &Session<'_>, command: StorageCommand) -> Result<(), F
                 format!("storage {} removed; its directory was not deleted", escape(&name))
             })
         }
-        StorageCommand::Move { name, to } => move_default(session, &cluster, &name, &to).await,
+        StorageCommand::Move { name, to, san, erase } => {
+            let to = match luns::request(&san, erase.as_ref(), None) {
+                Some(request) => luns::add(session, &cluster, &request).await?.into(),
+                None => to.unwrap_or_default(),
+            };
+            move_default(session, &cluster, &name, &to).await
+        }
     }
 }
 
@@ -107,6 +120,9 @@ fn list(session: &Session<'_>, storages: &[v1::Storage]) -> Result<(), Failure> 
     session.output.table(&storages.iter().map(storage_json).collect(), &table, "no storages")?;
     for storage in storages {
         warn_if_low(session, storage);
+        for problem in storage.lun.iter().flat_map(|it| &it.problems) {
+            session.output.warning(&format!("storage {}: {problem}", storage.name));
+        }
         for v1::StorageCheck { node, problem } in &storage.checks {
             if !problem.is_empty() {
                 session
@@ -129,6 +145,9 @@ fn show(session: &Session<'_>, storage: &v1::Storage) -> Result<(), Failure> {
             .add("Growth", growth(storage))
             .add("Provisioned", describe(storage.provisioned_bytes))
             .add("New disks", if storage.encrypt { "encrypted" } else { "plain" });
+        if let Some(lun) = &storage.lun {
+            luns::show(&mut sheet, lun);
+        }
         for v1::StorageCheck { node, problem } in &storage.checks {
             sheet.add(
                 "Node",

@@ -185,6 +185,7 @@ impl State {
             Change::Audit(change) => self.change_audit(at, change),
             Change::Notification(change) => self.change_notifications(at, change),
             Change::ManagedCeph(change) => Ok(self.change_managed_ceph(at, change)),
+            Change::Lun(change) => self.change_lun(at, change),
             Change::Ceph(change) => Ok(self.change_ceph(at, change)),
             Change::Ha(change) => self.change_ha(at, change),
             Change::Readiness(change) => Ok(self.change_readiness(at, change)),

@@ -31,6 +31,7 @@ use crate::state::{Dirtying, Member};
 use crate::storage::catalog::{CatalogChange, CopiedAt, Finished};
 use crate::storage::ceph::ManagedChange;
 use crate::storage::disk_move::DiskMoveChange;
+use crate::storage::lun::LunChange;
 use crate::tasks::task::{StepEvent, TaskRequest};
 use crate::tasks::work::{WorkChange, WorkStep};
 use crate::vm::hardware::HardwareChange;
@@ -265,6 +266,7 @@ pub enum Change {
     /// Records a node's Ceph client, or its eviction.
     Ceph(CephChange),
     ManagedCeph(ManagedChange),
+    Lun(LunChange),
     /// Rotates the CA, or records a controller's new address.
     Identity(IdentityChange),
     /// Begins, resumes or advances a rolling maintenance.
@@ -355,6 +357,7 @@ impl Change {
             | Self::Notification(_)
             | Self::Ceph(_)
             | Self::ManagedCeph(_)
+            | Self::Lun(_)
             | Self::Identity(_)
             | Self::Maintain(_)
             | Self::Ha(_)

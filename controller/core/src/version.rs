@@ -137,6 +137,8 @@ pub const INCIDENTS: u32 = 4;
 pub const TRUNKS: u32 = 4;
 /// From this version on, VMs of other products can be imported. An older leader could not resume such a task.
 pub const SOURCE_VMS: u32 = 4;
+/// From this version on, a SAN LUN can be a storage.
+pub const LUN_STORAGE: u32 = 4;
 /// The highest version that this program supports.
 pub const LATEST: u32 = bellwether_types::capability::CLUSTER_VERSION;
 
@@ -297,6 +299,7 @@ impl Change {
             }
             Self::CancelTask { .. } | Self::Work(_) => MAINTENANCE,
             Self::ManagedCeph(_) => MANAGED_CEPH,
+            Self::Lun(_) => LUN_STORAGE,
             Self::Ceph(_) => STORAGE_FENCING,
             Self::Ha(_) => MAINTENANCE,
             Self::Readiness(_) | Self::Auth(AuthChange::AnnounceExpiry) => READINESS,

@@ -25,6 +25,7 @@ enumeration!(Operation {
     Export,
     Validate,
     AddCephDisk,
+    AddLun,
     RemoveCephDisk,
     CopyBackups,
     TestRestore,

@@ -22,6 +22,7 @@ mod dr;
 mod ha;
 mod hardware;
 mod incidents;
+mod lun;
 mod maintain;
 mod notifications;
 mod placement;

@@ -384,6 +384,7 @@ oneof!(Change => Change in change {
     Notification(change),
     Ceph(change),
     ManagedCeph(change),
+    Lun(change),
     Identity(change),
     Maintain(change),
     Recovery(change),

@@ -16,6 +16,7 @@ use bellwether_proto::v1::diagnostics_server::DiagnosticsServer;
 use bellwether_proto::v1::encryption_server::EncryptionServer;
 use bellwether_proto::v1::incidents_server::IncidentsServer;
 use bellwether_proto::v1::join_server::JoinServer;
+use bellwether_proto::v1::luns_server::LunsServer;
 use bellwether_proto::v1::machines_server::MachinesServer;
 use bellwether_proto::v1::maintenance_server::MaintenanceServer;
 use bellwether_proto::v1::managed_ceph_server::ManagedCephServer;
@@ -62,6 +63,7 @@ pub fn admin_routes(controller: &Arc<Controller>) -> Routes {
         .add_service(EncryptionServer::new(api.clone()))
         .add_service(MachinesServer::new(api.clone()))
         .add_service(MaintenanceServer::new(api.clone()))
+        .add_service(LunsServer::new(api.clone()))
         .add_service(ManagedCephServer::new(api.clone()))
         .add_service(NetworksServer::new(api.clone()))
         .add_service(RecoveryServer::new(api.clone()))

@@ -86,7 +86,7 @@ fn declared_task_kinds_and_operations_match_the_code() {
     let operations = names!(Operation:
         Copy Create CreateDisk Clone DiskCheckpoint Revert MoveDisk MoveStorage RestoreBackup
         Upload Download Backup Verify Prune DeleteBackup Switchover SiteFailover RecoveryTest
-        RecoveryPlan Reboot Import Export Validate AddCephDisk RemoveCephDisk CopyBackups TestRestore
+        RecoveryPlan Reboot Import Export Validate AddCephDisk RemoveCephDisk CopyBackups TestRestore AddLun
         DeleteCheckpoint DeletePlan DeleteVm
     );
     // The three operations that are filtered out here never run as tasks.

@@ -48,7 +48,7 @@ pub fn node(
         id: node.id.0,
         name: node.name.clone(),
         address: node.address.clone(),
-        phase: node.phase(state.load_of(node.id)).to_string(),
+        phase: state.phase_of(node).to_string(),
         boot_id: node.boot_id.map(|boot| boot.to_string()).unwrap_or_default(),
         memory_mib: node.memory_mib,
         memory_used_mib: node.memory_mib - free.memory_mib,

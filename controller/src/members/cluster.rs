@@ -177,6 +177,7 @@ pub async fn create_join_token(
             has_default: storage.starts_with(&it.path),
             network: it.network,
         }),
+        has_default_on_lun: state.default_lun().is_some(),
         storage,
         agent_token: token.clone(),
         controller_token: controller_token.clone(),

@@ -80,7 +80,9 @@ pub async fn drain_node(
     let node = find_node(controller, &request.node)?.id;
     let _turn = controller.part::<Draining>().0.lock().await;
     if !request.force {
-        controller.state().check_ceph_drain(node).map_err(|why| {
+        let of_ceph = controller.state().check_ceph_drain(node).map_err(|it| it.to_string());
+        let of_luns = controller.state().check_luns_spare(node).map_err(|it| it.to_string());
+        of_ceph.and(of_luns).map_err(|why| {
             Error::refused(format!("{why}. VMs could stall if this host went down; to only move its VMs away, give --force"))
         })?;
     }

@@ -84,6 +84,11 @@ impl<'a> Protections<'a> {
         {
             return Status::NotReady(why.to_string());
         }
+        if status.is_ready()
+            && let Some(Err(why)) = vm.runs_on().map(|it| state.check_luns_survive(vm, it))
+        {
+            return Status::NotReady(why.to_string());
+        }
         match status {
             Status::Ready(_) if !survey.is_tested_since(vm.id, self.tests.since_ms) => {
                 Status::Unknown("its test has not finished; a node or a storage is slow".into())

@@ -91,8 +91,11 @@ fn due<'a>(
     tried: &BTreeMap<(NodeId, BootId), u64>,
     now: u64,
 ) -> Option<DueProbe<'a>> {
-    // An agent mounts managed Ceph only after it has registered.
-    let is_mounted = |node: &Node| !state.is_default_on_ceph() || state.has_ceph(node.id);
+    // An agent mounts managed Ceph or a LUN only after it has registered.
+    let is_mounted = |node: &Node| {
+        (!state.is_default_on_ceph() || state.has_ceph(node.id))
+            && !state.awaits_default_lun(node.id)
+    };
     let online = || state.nodes.values().filter(|node| node.is_online() && is_mounted(node));
     let last = |node: &Node| tried.get(&(node.id, node.boot_id?)).copied();
     let is_due = |node: &Node| {

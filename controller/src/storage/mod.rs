@@ -6,6 +6,7 @@ pub mod clean_up;
 pub mod contents;
 pub mod fill_records;
 pub mod keys;
+pub mod luns;
 pub mod move_default;
 pub mod move_records;
 pub mod new_volumes;

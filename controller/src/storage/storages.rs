@@ -5,18 +5,23 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use bellwether_core::Node;
+use bellwether_core::command::Change;
 use bellwether_core::storage::catalog::{CatalogChange, Storage, is_low};
+use bellwether_core::storage::lun::LunChange;
 use bellwether_proto::v1;
 use bellwether_types::size::is_full;
 use futures::future::join_all;
 
 use super::contents::{adopt_storage, survey_new_storage};
 use crate::base::agents::within;
-use crate::base::commit::{refusal, require_catalog};
+use crate::base::commit::{commit, refusal, require_catalog};
 use crate::base::controller::Controller;
 use crate::base::error::Error;
 use crate::base::files::{self, CALL_TIMEOUT, Worker};
 use crate::scope::Requester;
+
+/// The longest path of a mount point or a device.
+pub(super) const PATH_BYTES_MAX: usize = 255;
 
 /// Asks a node for the space on a storage.
 pub async fn space(controller: &Controller, storage: &Storage) -> Result<v1::StorageSpace, Error> {
@@ -63,7 +68,14 @@ pub async fn checked_storage(
     storage: &Storage,
 ) -> v1::Storage {
     let nodes = files::workers(&controller.state());
-    let check = async |node: &Node| Worker::on(controller, node)?.check(storage).await;
+    let is_stalled =
+        controller.state().lun_at(&storage.path).is_some_and(|it| !it.health.is_served);
+    let check = async |node: &Node| {
+        if is_stalled {
+            return Err(Error::unavailable("its LUN is not served now"));
+        }
+        Worker::on(controller, node)?.check(storage).await
+    };
     let answers = join_all(nodes.iter().map(check)).await;
     let space = answers.iter().flatten().next().copied().unwrap_or_default();
     let space = super::ceph::limit_space(controller, &storage.path, space);
@@ -88,6 +100,7 @@ pub async fn checked_storage(
         encrypt: state.catalog.encrypting.contains(name),
         growth_bytes_per_day: None,
         full_in_s: None,
+        lun: state.lun_at(&storage.path).map(|it| super::luns::describe(controller, &state, it)),
     }
 }
 
@@ -136,11 +149,34 @@ pub async fn remove_storage(
     _: &Requester,
     v1::StorageRequest { name }: v1::StorageRequest,
 ) -> Result<v1::Done, Error> {
-    files::change(controller, CatalogChange::RemoveStorage { name }).await?;
+    // A LUN can be mounted without a storage.
+    if controller.state().storage(&name).is_err() && controller.state().lun(&name).is_some() {
+        commit(controller, Change::Lun(LunChange::Remove { wwid: name })).await?;
+    } else {
+        files::change(controller, CatalogChange::RemoveStorage { name }).await?;
+    }
     Ok(v1::Done {})
 }
 
 /// Removes doubled and trailing slashes from a path.
 pub(super) fn normalised(path: &str) -> PathBuf {
     PathBuf::from(path).components().collect()
+}
+
+/// Checks a directory at which the agents are to mount a storage. An empty text means the default.
+pub(super) fn mount_point(path: &str) -> Result<Option<PathBuf>, Error> {
+    if path.is_empty() {
+        return Ok(None);
+    }
+    let is_plain = |it: char| it.is_ascii_alphanumeric() || "/._-".contains(it);
+    if path.len() > PATH_BYTES_MAX
+        || !path.chars().all(is_plain)
+        || path.contains("..")
+        || !path.starts_with('/')
+    {
+        return Err(Error::invalid(format!(
+            "the mount point must be an absolute path of at most {PATH_BYTES_MAX} letters, digits and `/._-`"
+        )));
+    }
+    Ok(Some(normalised(path)))
 }

@@ -106,6 +106,7 @@ macro_rules! lasting_requests {
 lasting_requests!(
     TestRestoreRequest,
     ValidateLiveRequest,
+    AddLunRequest,
     AddCephDiskRequest,
     RemoveCephDiskRequest
 );

@@ -140,3 +140,5 @@ pub const HOST_COMMANDS: &str = "host-commands";
 pub const DISK_KEYS: &str = "disk-keys";
 /// The agent serves `HostCheckpoints`, and fills disks from images while their guests run.
 pub const THIN_FILES: &str = "thin-files";
+/// The agent mounts and serves SAN LUNs that are storages: it serves `HostLuns`.
+pub const LUN_STORAGE: &str = "lun-storage";

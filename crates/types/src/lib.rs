@@ -16,6 +16,7 @@ pub mod feature;
 pub mod hex;
 pub mod host_command;
 pub mod ids;
+pub mod lun;
 pub mod member;
 pub mod network;
 pub mod nic;

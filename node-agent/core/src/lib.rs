@@ -20,6 +20,7 @@ pub mod adoption;
 pub mod command;
 pub mod durability;
 pub mod fencing;
+pub mod grace;
 pub mod hang;
 pub mod hold;
 pub mod incarnation;

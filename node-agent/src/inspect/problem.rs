@@ -85,6 +85,8 @@ pub enum FileProblem {
         "is not a stable device name across hosts and reboots; use its path in /dev/disk/by-id"
     )]
     UnstableDeviceName,
+    #[error("holds a storage of a cluster; use a disk on that storage, or another LUN")]
+    LunOfStorage,
     #[error(transparent)]
     Lun(LunError),
     /// The locks of its file system cannot serve as a fence proof.

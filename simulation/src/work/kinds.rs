@@ -70,6 +70,7 @@ pub fn kinds() -> Vec<(Operation, Kind)> {
         RecoveryPlan => job(Plan, &[Note, Copy, Note, Copy, Note]),
         Reboot => job(Vm, &[Note, Copy, Final, Copy]),
         Validate => job(Nothing, &[Note, Copy]),
+        AddLun => job(Storage, &[Note, Copy, Final]),
         AddCephDisk => job(Nothing, &[Final, Copy]),
         RemoveCephDisk => job(Storage, &[Note, Copy, Final, Copy]),
         Import => job(Nothing, &[Volume, Copy, Note, Copy, Finish]),

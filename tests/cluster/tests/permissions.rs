@@ -42,7 +42,7 @@ const EXPECTED: &[(&str, &str)] = &[
     ),
     (
         "viewer operator admin",
-        "GetCeph ListCephDisks GetNodeHistory ListNodeLoad
+        "ListLuns GetCeph ListCephDisks GetNodeHistory ListNodeLoad
         GetClusterStatus ListNodes GetNode WhatIf ExplainVm GetMetrics GetNodeUsage ListStorages ListRepositories
         ListBackups ListBackupPolicies GetBackupStatus ListSites ListReplications ListRecoveryPoints
         ListRecoveryTests ListRecoveryPlans ListRecoveryReports",
@@ -69,7 +69,7 @@ const EXPECTED: &[(&str, &str)] = &[
     ("admin", "CreateRecoveryKey BackUpConfiguration ListSuspendedAccess ConfirmAccess"),
     ("admin pool", "Download ExportVm DownloadExport"),
     ("admin", "EditRepository CopyBackups ListGuestFiles GetGuestFile"),
-    ("admin", "ImportUrl GetSupportBundle AddCephDisk RemoveCephDisk"),
+    ("admin", "ImportUrl GetSupportBundle AddCephDisk RemoveCephDisk AddLun"),
     (
         "admin",
         "ListUsers GetUser CreateUser EditUser DeleteUser EndSessions SetRole DeleteRole ListGrants AddGrant

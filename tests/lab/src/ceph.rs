@@ -19,6 +19,8 @@ pub enum Storage {
     Ceph,
     /// Managed Ceph, on the nodes' own disks.
     Own,
+    /// An iSCSI LUN with two paths, which the nodes serve.
+    Lun,
 }
 
 impl Storage {
@@ -27,6 +29,7 @@ impl Storage {
             Self::Nfs => "nfs",
             Self::Ceph => "ceph",
             Self::Own => "own",
+            Self::Lun => "lun",
         }
     }
 }

@@ -18,6 +18,11 @@ const EXPORT: &str = "/export";
 pub(crate) const STORAGE_PATH: &str = "/srv/bellwether";
 /// Where `bell setup --ceph-disk` puts the default storage.
 const MANAGED_CEPH_PATH: &str = "/var/lib/bellwether/cephfs/default";
+/// The WWID of the LUN `san1`, and where `bell setup --lun` puts the default storage.
+pub(crate) const LUN_WWID: &str = "36001405a100000000000000000000000";
+const LUN_PATH: &str = "/var/lib/bellwether/luns/36001405a100000000000000000000000";
+/// The script that connects the nodes to the LUNs of `--storage lun`, and injects faults into their paths.
+pub(crate) const SAN: &str = "/usr/lib/lab/san";
 /// The name of a storage that a scenario may add, and of its directory in the export.
 const SECOND: &str = "second";
 /// The path at which the nodes see the second storage. It is a symlink into the export, because one storage's path
@@ -32,6 +37,7 @@ pub(crate) fn default_storage(lab: &Lab) -> &'static str {
     match lab.storage() {
         Storage::Nfs | Storage::Ceph => STORAGE_PATH,
         Storage::Own => MANAGED_CEPH_PATH,
+        Storage::Lun => LUN_PATH,
     }
 }
 
@@ -221,6 +227,14 @@ pub fn gateway(lab: &mut Lab, network: &str) -> Result<String> {
         .to_owned())
 }
 
+/// The node that serves a storage's LUN, once it does.
+pub fn server(lab: &mut Lab, storage: &str) -> Result<String> {
+    let from = any_well(lab)?;
+    let lun = &bell_json(lab, &from, &["storage", "show", storage])?["lun"];
+    ensure!(lun["condition"] == "served", "the storage is not served: {lun}");
+    Ok(lun["server"].as_str().unwrap_or_default().to_owned())
+}
+
 /// The events with a sequence number above `after`.
 pub fn events(lab: &mut Lab, after: u64) -> Result<Vec<Value>> {
     let from = any_well(lab)?;
@@ -356,12 +370,12 @@ pub(crate) fn reported_disk(lab: &mut Lab, name: &str) -> Result<String> {
 }
 
 /// Reads the journal that a VM's test guest writes to its disk. The read runs on the storage host, except on managed
-/// Ceph, which only the nodes mount.
+/// Ceph or a LUN, which only the nodes mount.
 pub fn read_journal(lab: &mut Lab, name: &str) -> Result<Vec<u8>> {
     let bytes = JOURNAL_SECTORS * 512;
     let (host, disk) = match lab.storage() {
         Storage::Nfs | Storage::Ceph => (STORAGE.to_owned(), exported_disk(lab, name)?),
-        Storage::Own => (any_well(lab)?, disk_path(lab, name)),
+        Storage::Own | Storage::Lun => (any_well(lab)?, disk_path(lab, name)),
     };
     let read = format!("head -c {bytes} {disk} | base64 -w0");
     let text = lab.exec_ok(&host, &["sh", "-c", &read], COMMAND)?;

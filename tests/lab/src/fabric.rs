@@ -74,10 +74,14 @@ struct Port {
 /// The ports of each network, with the names of their hosts.
 type Switches = BTreeMap<Network, Vec<(String, Arc<Port>)>>;
 
+/// For each MAC address of a virtual interface, that of the port on which it was last seen.
+type Learnt = BTreeMap<(Network, Vec<u8>), [u8; 6]>;
+
 /// All networks.
 #[derive(Clone, Default)]
 pub struct Fabric {
     switches: Arc<Mutex<Switches>>,
+    learnt: Arc<Mutex<Learnt>>,
 }
 
 /// The MAC address of a host's NIC, which encodes the network and the host's number.
@@ -175,6 +179,12 @@ impl Fabric {
         let to = &frame[4..10];
         let switches = self.switches.lock();
         let ports = switches.get(&network).map_or(&[][..], Vec::as_slice);
+        let mut learnt = self.learnt.lock();
+        // A guest that has migrated must be reachable before it has sent anything.
+        if network == Network::Storage && from.mac != frame[10..16] {
+            learnt.insert((network, frame[10..16].to_vec()), from.mac);
+        }
+        let to = learnt.get(&(network, to.to_vec())).map_or(to, |mac| mac);
         let known = ports.iter().find(|(_, port)| port.mac == to);
         let others = ports.iter().filter(|(_, port)| !Arc::ptr_eq(port, from));
         let targets =

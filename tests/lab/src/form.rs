@@ -6,8 +6,8 @@ use anyhow::{Context, Result};
 
 use crate::ceph::Storage;
 use crate::cluster::{
-    COMMAND, DATA, STORAGE_PATH, await_fencing, await_online, bell, bell_within, default_storage,
-    retry,
+    COMMAND, DATA, LUN_WWID, SAN, STORAGE_PATH, await_fencing, await_online, bell, bell_within,
+    default_storage, retry,
 };
 use crate::lab::Lab;
 use crate::releases;
@@ -55,8 +55,12 @@ pub fn cluster(lab: &mut Lab, with_network: bool) -> Result<()> {
 
 fn await_mounts(lab: &Lab, nodes: &[String]) -> Result<()> {
     for node in nodes {
-        retry(&format!("{node} to mount the storage"), MOUNT, || {
-            lab.exec_ok(node, &["mountpoint", "-q", STORAGE_PATH], COMMAND).map(Some)
+        let is_there: &[&str] = match lab.storage() {
+            Storage::Lun => &[SAN, "ready"],
+            _ => &["mountpoint", "-q", STORAGE_PATH],
+        };
+        retry(&format!("{node} to reach the storage"), MOUNT, || {
+            lab.exec_ok(node, is_there, COMMAND).map(Some)
         })?;
     }
     Ok(())
@@ -68,7 +72,11 @@ fn form_by_host(lab: &Lab, first: &str, others: &[String], with_network: bool) -
     let own = address(first)?;
     let disk = (lab.storage() == Storage::Own).then_some(["--ceph-disk", "/dev/loop0"]);
     let mut setup = vec!["setup", "--address", &own];
-    setup.extend(disk.unwrap_or(["--storage", STORAGE_PATH]));
+    if lab.storage() == Storage::Lun {
+        setup.extend(["--lun", LUN_WWID, "--lun-network", "10.71.0.0/24"]);
+    } else {
+        setup.extend(disk.unwrap_or(["--storage", STORAGE_PATH]));
+    }
     setup.extend((!with_network).then_some("--no-network"));
     set_up_host(lab, first, &setup)?;
     lab.note(&format!("{first} is set up"));

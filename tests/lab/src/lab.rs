@@ -100,7 +100,7 @@ impl Lab {
         }
         let mut storage = Spec::of(Role::Storage, STORAGE, 100);
         storage.disk_mib += MIB_PER_GUEST_IMAGE * plan.guest_images.len() as u64;
-        if plan.libvirt.is_some() {
+        if plan.libvirt.is_some() || plan.storage == Storage::Lun {
             storage.disk_mib += MIB_PER_GUEST_IMAGE;
         }
         lab.add(plan, Spec { extra_disks: plan.guest_images.clone(), ..storage })?;
@@ -158,6 +158,7 @@ impl Lab {
 
     fn add(&mut self, plan: &Plan, mut spec: Spec) -> Result<()> {
         spec.ceph_key = self.ceph.as_ref().map(|ceph| ceph.key.clone());
+        spec.has_san = plan.storage == Storage::Lun;
         let (name, index) = (spec.name.clone(), spec.index);
         let disk = self.directory.join(format!("{name}.disk"));
         self.traces.add(disk.clone());

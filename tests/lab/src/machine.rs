@@ -49,6 +49,8 @@ pub struct Spec {
     pub extra_disks: Vec<ExtraDisk>,
     /// If set, the host mounts CephFS with this key instead of NFS.
     pub ceph_key: Option<String>,
+    /// Whether the storage is a LUN.
+    pub has_san: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -78,6 +80,7 @@ impl Spec {
             disk_mib,
             extra_disks: Vec::new(),
             ceph_key: None,
+            has_san: false,
             clock: Clock::Real,
         }
     }
@@ -268,9 +271,10 @@ impl Machine {
         let line = format!(
             "console=ttyS0 quiet loglevel=4 panic=1 mitigations=off net.ifnames=0 no_timer_check \
              norandmaps init_on_alloc=0 damon_stat.enabled=0 tsc=reliable \
-             lab.name={} lab.index={} lab.role={role}{}",
+             lab.name={} lab.index={} lab.role={role}{}{}",
             self.spec.name,
             self.spec.index,
+            if self.spec.has_san { " lab.san" } else { "" },
             ceph.unwrap_or_default()
         );
         let file = |name: &str| self.base_file(name).display().to_string();

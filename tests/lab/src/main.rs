@@ -235,7 +235,7 @@ fn up(arguments: &Arguments, shape: Shape, needs: &Needs) -> Result<Lab> {
     let images = needs.images.iter().map(|variant| guest_image(arguments, *variant));
     let guest_images = images.collect::<Result<_>>()?;
     let ceph_script = match shape.storage {
-        Storage::Nfs | Storage::Own => None,
+        Storage::Nfs | Storage::Own | Storage::Lun => None,
         Storage::Ceph => {
             Some(arguments.ceph_script.clone().context("start the lab with `cargo xtask lab`")?)
         }

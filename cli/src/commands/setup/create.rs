@@ -21,7 +21,7 @@ use super::host::{Host, absolute};
 use super::not_ready::NotReady;
 use super::run::{Interrupt, Made, Run};
 use super::services::Services;
-use super::{ceph, conflict, network};
+use super::{ceph, conflict, lun, network};
 use crate::args::SetupArgs;
 use crate::client::Cluster;
 use crate::command_line::cluster_options;
@@ -42,6 +42,7 @@ const TOKEN_TTL: Duration = Duration::from_secs(300);
 struct Plan {
     args: SetupArgs,
     storage: PathBuf,
+    lun: Option<v1::AddLunRequest>,
     context_name: String,
     is_finished: bool,
 }
@@ -66,14 +67,21 @@ pub async fn setup(session: &Session<'_>, args: SetupArgs) -> Result<(), Failure
     let storage = problems.check(choose_storage(session, &host, args.storage.as_deref()));
     let context_name = problems.check(admin::context_name(session, &host));
     problems.check(network::check_subnet(args.subnet, host.address));
-    if !args.host.ceph_disk.is_empty() {
+    let lun = lun::request(&args, &host.layout)?;
+    if lun.is_some() || !args.host.ceph_disk.is_empty() {
         session.refuse_detach("the setup continues after its tasks", "omit --detach")?;
+    } else if !args.host.erase.is_empty() {
+        return Err(Failure::usage("--erase needs --ceph-disk or --lun")
+            .remedy("give the same device twice"));
+    }
+    if !args.host.ceph_disk.is_empty() {
         ceph::check(&host, &args.host, args.ceph_network, &mut problems);
     }
     problems.into_result()?;
 
     let plan = Plan {
         args,
+        lun,
         storage: storage.unwrap_or_default(),
         context_name: context_name.unwrap_or_default(),
         is_finished: host.is_finished(&ROLES),
@@ -154,7 +162,7 @@ async fn carry_out(run: &mut Run<'_>, plan: &Plan) -> Result<Ready, Failure> {
     }
     let mut status =
         run.wait(Controller, async || serving(&cluster, plan.is_finished).await).await?;
-    run.await_storage(Path::new(&status.storage), controller.cluster_id).await?;
+    run.await_storage(Path::new(&status.storage), controller.cluster_id, false).await?;
     let agent = match &run.host.agent {
         Some(agent) => agent.clone(),
         None => add_node(run, &cluster).await?,
@@ -166,6 +174,10 @@ async fn carry_out(run: &mut Run<'_>, plan: &Plan) -> Result<Ready, Failure> {
             ceph::check_is_on_ceph(&run.host.layout, &status.storage)?;
         }
         status.storage = ceph::create(run, &cluster, &plan.args, &status.storage).await?;
+    }
+    if let Some(request) = &plan.lun {
+        status.storage =
+            lun::create(run, &cluster, request, &status.storage, plan.is_finished).await?;
     }
     let is_supported = status.cluster_version >= VERSION_NEEDED;
     if is_supported && !plan.is_finished {

@@ -40,6 +40,11 @@ impl Layout {
         CephDir::beside(&self.data_dir(MemberRole::Agent))
     }
 
+    /// Whether the agent mounts LUNs.
+    pub fn has_luns(&self) -> bool {
+        self.data_dir(MemberRole::Agent).join(bellwether_types::lun::CONFIG_FILE).exists()
+    }
+
     pub fn default_storage(&self) -> PathBuf {
         self.base.join("storage")
     }

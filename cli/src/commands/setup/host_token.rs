@@ -38,6 +38,7 @@ pub async fn host_token(session: &Session<'_>, ttl: Duration) -> Result<(), Fail
     let token = created.host_token.parse().unwrap_or(HostToken {
         cluster: id,
         ceph: None,
+        has_default_on_lun: false,
         controllers: status.controllers.len(),
         storage: status.storage.clone().into(),
         agent_token: created.token,

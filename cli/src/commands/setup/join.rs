@@ -63,6 +63,11 @@ fn check_ceph(
     args: &JoinArgs,
     problems: &mut Problems,
 ) -> Result<bool, Failure> {
+    if args.host.ceph_disk.is_empty() && !args.host.erase.is_empty() {
+        return Err(
+            Failure::usage("--erase needs --ceph-disk").remedy("give the same device twice")
+        );
+    }
     let offered = ticket.and_then(|it| it.host_token.as_ref()?.ceph);
     let uses_ceph = offered.is_some() || host.layout.ceph_dir().path().exists();
     if args.witness && host.agent.is_some() && !host.is_witness {
@@ -98,11 +103,9 @@ fn check_is_not_first(host: &Host) -> Result<(), Failure> {
 
 async fn check_ticket(ticket: &Ticket, host: &Host, roles: &[MemberRole], problems: &mut Problems) {
     problems.check(ticket.check_same_cluster(host));
-    if let Some(token) = ticket
-        .host_token
-        .as_ref()
-        .filter(|it| host.agent.is_none() && !it.ceph.is_some_and(|it| it.has_default))
-    {
+    if let Some(token) = ticket.host_token.as_ref().filter(|it| {
+        host.agent.is_none() && !it.has_default_on_lun && !it.ceph.is_some_and(|it| it.has_default)
+    }) {
         problems.check(check_cluster_storage(&token.storage, token.cluster));
     }
     if roles.iter().any(|role| host.member(*role).is_none()) {
@@ -141,7 +144,11 @@ async fn carry_out(
         };
         members.push(member.clone());
         match role {
-            Agent => interrupt.guard(serve_agent(run, &member)).await?,
+            Agent => {
+                let token = ticket.and_then(|it| it.host_token.as_ref());
+                let is_lun = token.is_some_and(|it| it.has_default_on_lun);
+                interrupt.guard(serve_agent(run, &member, is_lun)).await?
+            }
             Controller => {
                 start_controller(run).await?;
                 interrupt.guard(wait_for_controller(run, &member)).await?;
@@ -182,10 +189,10 @@ async fn become_member(
     Ok(member)
 }
 
-async fn serve_agent(run: &mut Run<'_>, agent: &MemberConfig) -> Result<(), Failure> {
+async fn serve_agent(run: &mut Run<'_>, agent: &MemberConfig, is_lun: bool) -> Result<(), Failure> {
     // Check the storage here too, because `check_ticket` can check it only with a host token. A token made with
     // `--role` does not name the storage.
-    run.await_storage(&agent.storage, agent.cluster_id).await?;
+    run.await_storage(&agent.storage, agent.cluster_id, is_lun).await?;
     let path = agent.storage.join("heartbeats").join(agent.id.to_string());
     let before = std::fs::read(&path).unwrap_or_default();
     run.start(Agent).await?;

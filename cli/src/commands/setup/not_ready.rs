@@ -32,6 +32,9 @@ pub enum NotReady {
     /// This host does not see the cluster's storage on managed Ceph.
     #[error("{}; see `bell storage ceph status`", .0.message)]
     CephStorage(Failure),
+    /// This host has not mounted the LUN of the cluster's storage.
+    #[error("{}; see `bell storage show default`", .0.message)]
+    LunStorage(Failure),
     /// The list of this host's Ceph disks cannot be read.
     #[error(transparent)]
     CephDisks(bellwether_ceph::Error),

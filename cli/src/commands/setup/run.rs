@@ -145,7 +145,17 @@ impl<'a> Run<'a> {
     }
 
     /// Checks that this host sees the cluster's storage. Managed Ceph appears only after the agent has started.
-    pub async fn await_storage(&mut self, path: &Path, cluster: ClusterId) -> Result<(), Failure> {
+    pub async fn await_storage(
+        &mut self,
+        path: &Path,
+        cluster: ClusterId,
+        is_lun: bool,
+    ) -> Result<(), Failure> {
+        if is_lun || self.host.layout.has_luns() {
+            self.start(MemberRole::Agent).await?;
+            let probe = async || check_cluster_storage(path, cluster).map_err(NotReady::LunStorage);
+            return self.wait(MemberRole::Agent, probe).await;
+        }
         if !self.host.layout.ceph_dir().path().exists() {
             return check_cluster_storage(path, cluster);
         }

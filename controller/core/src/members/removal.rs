@@ -61,6 +61,12 @@ impl State {
                 "cannot remove {name}: it runs Ceph; move its data away first with `bell storage ceph remove-disk {name} --all`"
             )));
         }
+        if let Some(lun) = self.live_luns().find(|it| it.server == Some(id)) {
+            return Err(Rejection::conflict(format!(
+                "cannot remove {name}: it serves {}; drain it or switch it off, so that another node takes over",
+                self.lun_name(lun)
+            )));
+        }
         if node.is_online() && !node.cordoned {
             let text = format!(
                 "cannot remove {name}: it is online and available for placement; drain it first with `bell node \

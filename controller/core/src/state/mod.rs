@@ -38,6 +38,7 @@ use crate::recovery::Recovery;
 use crate::standby::{Standby, Unprotected};
 use crate::storage::catalog::Catalog;
 use crate::storage::ceph::ManagedCeph;
+use crate::storage::lun::Lun;
 use crate::tasks::actor::Actor;
 use crate::tasks::cluster_task::ClusterTask;
 use crate::tasks::task::{Task, TaskKind};
@@ -90,6 +91,8 @@ pub struct State {
     /// The nodes' CephFS mounts that may still have a session with the Ceph cluster.
     pub ceph_clients: BTreeSet<CephClient>,
     pub ceph: Option<ManagedCeph>,
+    /// The SAN LUNs that the cluster serves, or has served.
+    pub luns: Vec<Lun>,
     /// The rotation of the cluster's CA.
     pub authorities: Authorities,
     /// The rolling maintenance that is under way, or has failed and can be resumed.
@@ -134,6 +137,7 @@ impl Default for State {
             shutdown: Shutdown::default(),
             ceph_clients: BTreeSet::new(),
             ceph: None,
+            luns: Vec::new(),
             authorities: Authorities::default(),
             maintenance: None,
             ha: Ha::default(),
@@ -616,6 +620,11 @@ impl State {
     /// sealed and still holds, and those that are migrating away.
     pub fn load_of(&self, node: NodeId) -> usize {
         self.index.load(node).map_or(0, |load| load.keep_it_busy)
+    }
+
+    /// A node's phase as users see it. Its drain lasts until other nodes serve its LUNs.
+    pub fn phase_of(&self, node: &Node) -> NodePhase {
+        node.phase(self.load_of(node.id) + usize::from(self.is_handing_over_lun(node.id)))
     }
 
     /// The resources that a node's VMs use, including those that are on their way to it or may still run there.

@@ -5,3 +5,4 @@ pub mod ceph;
 pub mod disk_move;
 pub mod disk_names;
 mod encryption;
+pub mod lun;

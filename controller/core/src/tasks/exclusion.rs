@@ -52,6 +52,7 @@ const TABLE: &[(&[Operation], &[Operation], Rule)] = &[
     (USES_PLAN, USES_PLAN, Rule::Refused),
     (&[Operation::MoveStorage], &[Operation::MoveStorage], Rule::Refused),
     (&[Operation::RemoveCephDisk], &[Operation::RemoveCephDisk], Rule::Refused),
+    (&[Operation::AddLun], &[Operation::AddLun], Rule::Refused),
     (DELETES_BACKUPS, DELETES_BACKUPS, Rule::Waits),
 ];
 /// The operations that wait while one of their VMs has a task, such as a migration. Other operations do not wait: they

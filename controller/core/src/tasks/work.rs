@@ -62,6 +62,7 @@ pub enum Operation {
     RemoveCephDisk,
     CopyBackups,
     TestRestore,
+    AddLun,
     /// The operations from here on take one commit, and never become tasks. They exist only for the table in
     /// `exclusion.rs`.
     DeleteCheckpoint,
@@ -98,6 +99,7 @@ impl Operation {
             Self::Validate => "validate",
             Self::AddCephDisk => "add-ceph-disk",
             Self::RemoveCephDisk => "remove-ceph-disk",
+            Self::AddLun => "add-lun",
             Self::CopyBackups => "copy-backups",
             Self::TestRestore => "test-restore",
             Self::DeleteVm => "delete-vm",

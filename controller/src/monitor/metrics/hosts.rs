@@ -63,7 +63,7 @@ pub fn nodes(page: &mut Page, controller: &Controller, fresh_since_ms: u64) {
     };
     let state = controller.state();
     let nodes: Vec<&Node> = state.nodes.values().collect();
-    let phase = |node: &Node| node.phase(state.load_of(node.id)).to_string();
+    let phase = |node: &Node| state.phase_of(node).to_string();
     page.table(&nodes, |it| vec![("node", it.name.clone()), ("phase", phase(it))]).gauge(
         "node_phase",
         "1 for the node's current phase.",

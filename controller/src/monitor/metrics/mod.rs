@@ -73,6 +73,7 @@ fn collect(controller: &Arc<Controller>) -> Page {
     protection::backups(&mut page, controller);
     protection::sites(&mut page, controller);
     protection::ceph(&mut page, controller);
+    protection::luns(&mut page, controller);
     protection::notifications(&mut page, controller);
     vms::vms(&mut page, controller, fresh_since_ms);
     page

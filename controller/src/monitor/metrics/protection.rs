@@ -107,6 +107,37 @@ pub fn ceph(page: &mut Page, controller: &Controller) {
         });
 }
 
+pub fn luns(page: &mut Page, controller: &Controller) {
+    let state = controller.state();
+    let mut luns = Vec::new();
+    for lun in state.live_luns() {
+        let labels = vec![
+            ("storage", state.storage_on(lun).unwrap_or_default()),
+            ("wwid", lun.wwid.clone()),
+        ];
+        luns.push((labels, crate::storage::luns::describe(controller, &state, lun)));
+    }
+    page.table(&luns, |it| it.0.clone())
+        .gauge("lun_available", "1 if a node serves the storage's LUN.", |it| {
+            it.1.condition == "served"
+        })
+        .gauge("lun_successors", "The other nodes that could serve it.", |it| {
+            it.1.successors.len() as u64
+        });
+    let mut nodes = Vec::new();
+    for (labels, lun) in &luns {
+        nodes.extend(lun.nodes.iter().map(|node| (labels, lun, node)));
+    }
+    page.table(&nodes, |(labels, _, node)| [&labels[..], &[("node", node.node.clone())]].concat())
+        .gauge("lun_server", "1 if this node is the server of the LUN.", |(_, lun, node)| {
+            lun.server == node.node
+        })
+        .gauge("lun_paths", "The node's paths to the LUN.", |(.., node)| node.paths.len() as u64)
+        .gauge("lun_paths_up", "Those that are up.", |(.., node)| {
+            node.paths.iter().filter(|it| it.is_up).count() as u64
+        });
+}
+
 pub fn notifications(page: &mut Page, controller: &Controller) {
     let state = controller.state();
     let targets = Vec::from_iter(state.notifications.targets.iter());

@@ -34,7 +34,7 @@ use crate::base::error::Error;
 use crate::base::rpc::BoxStream;
 use crate::scope::Requester;
 use crate::scope::lookup::find_node;
-use crate::storage::storages::{add_storage, normalised};
+use crate::storage::storages::{PATH_BYTES_MAX, add_storage, mount_point};
 use crate::tasks::job::run_task;
 use crate::tasks::{Begin, Job, Step, Task, job};
 
@@ -42,7 +42,6 @@ pub const ADD: Job = job!(AddCephDisk, add_disk);
 pub const REMOVE: Job = job!(RemoveCephDisk, remove_disks);
 
 const DEFAULT_PATH: &str = "/var/lib/bellwether/cephfs";
-const PATH_BYTES_MAX: usize = 255;
 /// The timeout for labelling or erasing a device.
 const DEVICE_TIMEOUT: Duration = Duration::from_secs(120);
 /// A new disk may take this many timeouts of a call to come up: ten minutes by default.
@@ -150,17 +149,7 @@ fn ceph_settings(
 ) -> Result<(PathBuf, Option<Cidr>), Error> {
     let network = Some(&request.network).filter(|it| !it.is_empty()).map(|it| it.parse::<Cidr>());
     let network = network.transpose().map_err(Error::invalid)?;
-    let path = Some(&request.path).filter(|it| !it.is_empty()).map(|it| normalised(it));
-    let is_plain = |it: char| it.is_ascii_alphanumeric() || "/._-".contains(it);
-    if request.path.len() > PATH_BYTES_MAX
-        || !request.path.chars().all(is_plain)
-        || request.path.contains("..")
-        || path.as_ref().is_some_and(|it| it.is_relative())
-    {
-        return Err(Error::invalid(format!(
-            "the mount point must be an absolute path of at most {PATH_BYTES_MAX} letters, digits and `/._-`"
-        )));
-    }
+    let path = mount_point(&request.path)?;
     match &controller.state().ceph {
         None => Ok((path.unwrap_or_else(|| DEFAULT_PATH.into()), network)),
         Some(ceph)

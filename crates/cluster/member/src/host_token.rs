@@ -5,6 +5,7 @@
 //! ```
 //!
 //! A cluster with managed Ceph adds `<whether it has the default storage>:<base64url of its network>` before the checksum.
+//! One whose default storage is a LUN adds `lun` after that.
 //! As in a join token, the checksum detects copying mistakes, not forgery.
 
 use std::fmt;
@@ -21,6 +22,7 @@ use ring::digest::{SHA256, digest};
 use crate::MemberError;
 
 const PREFIX: &str = "bwh1:";
+const LUN_FIELD: &str = ":lun";
 /// The size of the checksum, which is written as eight base64 characters.
 const CHECKSUM_BYTES: usize = 6;
 /// The longest token of any kind, in bytes: two join tokens and a path of the greatest length.
@@ -37,6 +39,8 @@ pub struct HostToken {
     pub agent_token: String,
     pub controller_token: String,
     pub ceph: Option<CephOffer>,
+    /// Whether the default storage is a LUN, which the host mounts only after it has joined.
+    pub has_default_on_lun: bool,
 }
 
 /// The facts that a joining host needs about the cluster's managed Ceph.
@@ -55,7 +59,15 @@ impl HostToken {
 
     /// The text that an administrator copies. It contains secrets.
     pub fn to_text(&self) -> String {
-        let Self { cluster, controllers, storage, agent_token, controller_token, ceph } = self;
+        let Self {
+            cluster,
+            controllers,
+            storage,
+            agent_token,
+            controller_token,
+            ceph,
+            has_default_on_lun,
+        } = self;
         let storage = URL_SAFE_NO_PAD.encode(storage.as_os_str().as_bytes());
         let mut covered =
             format!("{PREFIX}{cluster}:{controllers}:{storage}:{agent_token}:{controller_token}");
@@ -63,11 +75,15 @@ impl HostToken {
             let network = it.network.map(|it| URL_SAFE_NO_PAD.encode(it.to_string()));
             format!(":{}:{}", it.has_default, network.unwrap_or_default())
         }));
+        if *has_default_on_lun {
+            covered += LUN_FIELD;
+        }
         format!("{covered}:{}", checksum(&covered))
     }
 
     fn from_fields(fields: &str) -> Option<Self> {
-        let fields: Vec<_> = fields.split(':').collect();
+        let without_lun = fields.strip_suffix(LUN_FIELD);
+        let fields: Vec<_> = without_lun.unwrap_or(fields).split(':').collect();
         let [cluster, controllers, storage, agent, controller, ref ceph @ ..] = fields[..] else {
             return None;
         };
@@ -83,6 +99,7 @@ impl HostToken {
         let storage = decode(storage)?;
         Some(Self {
             ceph,
+            has_default_on_lun: without_lun.is_some(),
             cluster: cluster.parse().ok()?,
             controllers: controllers.parse().ok()?,
             storage: Some(PathBuf::from(storage)).filter(|path| path.is_absolute())?,

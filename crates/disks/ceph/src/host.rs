@@ -33,10 +33,14 @@ pub fn run(command: &mut Command) -> Result<String> {
     })
 }
 
+/// Whether [`command`] finds a program.
+pub fn is_installed(program: &str) -> bool {
+    PROGRAM_DIRS.split(':').any(|dir| Path::new(dir).join(program).exists())
+}
+
 /// Checks that Ceph's daemons are installed.
 pub fn check_packages() -> Result<()> {
-    let is_missing =
-        |name: &&str| !PROGRAM_DIRS.split(':').any(|dir| Path::new(dir).join(name).exists());
+    let is_missing = |name: &&str| !is_installed(name);
     let missing = Vec::from_iter(
         ["ceph-mon", "ceph-mgr", "ceph-osd", "ceph-mds"].into_iter().filter(is_missing),
     );

@@ -73,6 +73,8 @@ pub use disk::{DiskLock, DiskLockError, ReservedLun};
 pub use eviction::{CEPH_SESSION_TIMEOUT, is_cephfs};
 pub use mount::{MountError, MountProblem, StorageClass, check_mount, classify};
 pub use record::ClaimRecord;
-pub use reservation::{LunError, ReservationKey, knows_reservations};
+pub use reservation::{
+    Holder, LunError, Refusal, ReservationKey, ServerKey, StorageLun, knows_reservations,
+};
 pub use server_lease::server_lease;
 pub use service::LockService;

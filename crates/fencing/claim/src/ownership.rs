@@ -30,7 +30,7 @@ use std::fs::{self, File, Permissions};
 use std::io;
 use std::ops::Range;
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, chown};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 
 use bellwether_broker::fs::Open;
@@ -204,6 +204,39 @@ pub fn shut_out(
             |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
         change(path).map_err(about).map_err(io_error("shutting out its holder", claim))
     })
+}
+
+/// Gives a new owner to each file below `root` whose last change was one of its owner, unless that owner has locked it.
+/// Returns their number. An NFS server calls this on its own file system after a restart, before it grants new locks.
+///
+/// A client repeats a change of owner that the last server did not answer. If a runner had used that owner meanwhile,
+/// the repetition would let it back in after it was shut out.
+pub fn retire_unused_owners(root: &Path) -> io::Result<usize> {
+    let (mut directories, mut retired) = (vec![root.to_owned()], 0);
+    while let Some(directory) = directories.pop() {
+        // Clients can remove and rename files meanwhile.
+        for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
+            let Ok(found) = entry.metadata() else { continue };
+            let is_changed =
+                (found.ctime(), found.ctime_nsec()) != (found.mtime(), found.mtime_nsec());
+            if found.is_dir() {
+                directories.push(entry.path());
+            } else if found.is_file()
+                && is_changed
+                && OWNERS.contains(&found.uid())
+                && let Ok(file) = File::options()
+                    .read(true)
+                    .custom_flags(libc::O_NONBLOCK | libc::O_NOFOLLOW)
+                    .open(entry.path())
+                && !ofd::is_locked(&file, Mode::Byte(found.uid()))?
+            {
+                change_owner(&file)?;
+                file.sync_all()?;
+                retired += 1;
+            }
+        }
+    }
+    Ok(retired)
 }
 
 /// Opens an `O_PATH` descriptor, which does not open the file at the server.

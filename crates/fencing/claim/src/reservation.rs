@@ -35,6 +35,7 @@ mod layout;
 mod lun;
 mod multipath;
 mod scsi;
+mod storage;
 
 use std::io;
 
@@ -42,6 +43,7 @@ use bellwether_types::{Epoch, VmId};
 
 pub(crate) use lun::{HeldLun, check_lun};
 pub use lun::{LunError, knows_reservations};
+pub use storage::{Holder, Refusal, ServerKey, StorageLun};
 
 /// The most attempts to reserve a LUN. Each further attempt means that another runner intervened.
 const TURNS_MAX: usize = 16;

@@ -7,7 +7,7 @@ mod connection;
 mod daemons;
 mod keys;
 mod leave;
-mod mount;
+pub(crate) mod mount;
 mod osds;
 mod peers;
 mod process;

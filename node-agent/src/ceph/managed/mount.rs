@@ -35,7 +35,7 @@ struct Mount {
 }
 
 /// The type of the file system that is mounted at `path`.
-pub(super) fn mounted_at(path: &str) -> Result<Option<String>> {
+pub(crate) fn mounted_at(path: &str) -> Result<Option<String>> {
     Ok(find_mount(path)?.map(|it| it.kind))
 }
 

@@ -1,8 +1,7 @@
-//! Starts, finds and stops Ceph's processes. Under systemd each gets a transient unit.
+//! Starts, finds and stops Ceph's processes.
 
-use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,15 +15,6 @@ use super::{INTERVAL, Managed};
 /// A daemon that has run this long has started successfully. This is also the longest delay between two starts.
 const STABLE_AFTER: Duration = Duration::from_secs(60);
 const STOP_MAX: Duration = Duration::from_secs(30);
-/// At a host's shutdown, the daemons must stop after the VMs and the mount, and before the network.
-const UNIT_PROPERTIES: [&str; 6] = [
-    "After=network-online.target",
-    "Before=remote-fs-pre.target bellwether-guests.service",
-    "Wants=remote-fs-pre.target",
-    "LimitNOFILE=1048576",
-    "TasksMax=infinity",
-    "OOMScoreAdjust=-600",
-];
 
 /// Without this variable, a daemon's address contains its PID. If a power cut gives an OSD the same PID again, the
 /// monitors take it for the old process, and it never comes up.
@@ -36,11 +26,6 @@ fn program_of(name: &str) -> String {
 }
 
 impl Managed {
-    pub(super) fn uses_systemd(&self) -> bool {
-        // Only the packaged unit gives the agent a cgroup for its guests.
-        self.settings.guests_group.is_some() && Path::new("/run/systemd/system").is_dir()
-    }
-
     /// The arguments by which a daemon's process is recognised.
     fn identity(&self, name: &str) -> [String; 2] {
         [format!("--conf={}", self.dir.conf().display()), format!("--name={name}")]
@@ -109,22 +94,11 @@ impl Managed {
         tracing::info!(daemon = name, "starting a Ceph daemon");
         let count = self.known.lock().starts.get(name).map_or(0, |it| it.1);
         self.known.lock().starts.insert(name.into(), (Instant::now(), count + 1));
-        let (mut daemon, unit) =
-            (self.daemon_command(name), format!("--unit=bellwether-ceph-{name}.service"));
+        let (mut daemon, unit) = (self.daemon_command(name), format!("ceph-{name}"));
         daemon.arg("-f").args(arguments).env(RANDOM_ADDRESS, "1");
         self.blocking(move |this| {
             this.create_data_dir("run")?;
-            if this.uses_systemd() {
-                let mut start = command("systemd-run");
-                start
-                    .args([&unit, "--collect", &format!("--setenv={RANDOM_ADDRESS}=1")])
-                    .args(UNIT_PROPERTIES.map(|it| format!("--property={it}")));
-                return run(start.arg(daemon.get_program()).args(daemon.get_args())).map(drop);
-            }
-            let program = daemon.get_program().to_owned();
-            daemon.process_group(0).stdout(Stdio::null()).stderr(Stdio::null());
-            // Tokio reaps a child that was dropped.
-            tokio::process::Command::from(daemon).spawn().map(drop).context("run", program.as_ref())
+            crate::daemon::start(&this.settings, &unit, daemon)
         })
         .await
     }

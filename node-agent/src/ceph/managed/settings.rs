@@ -93,7 +93,7 @@ impl Managed {
 
     /// The directory of the daemons' logs. Ceph's packages rotate those in `/var/log/ceph`.
     pub(super) fn log_dir(&self) -> String {
-        if self.uses_systemd() {
+        if crate::daemon::uses_systemd(&self.settings) {
             "/var/log/ceph".into()
         } else {
             format!("{}/run", self.dir.path().display())

@@ -60,6 +60,12 @@ impl Runner<'_> {
             Expectation::GatewayMoved { network, from } => {
                 self.gateway_moved(network, &self.name(from)?, within)
             }
+            Expectation::ServerMoved { storage, from } => {
+                let from = self.name(from)?;
+                cluster::retry(&format!("a server other than {from}"), within, || {
+                    Ok((cluster::server(self.lab, storage)? != from).then_some(()))
+                })
+            }
             Expectation::Settled { vm } => self.settled(vm, within),
             Expectation::Busy { vm } => {
                 until("a task", self.lab, &mut |lab| Ok(cluster::vm(lab, vm)?["task"] != 0))

@@ -27,6 +27,7 @@ impl Step {
     pub(super) fn needs(&self) -> Option<Storage> {
         match self {
             Self::ManagedCeph => Some(Storage::Own),
+            Self::StorageOnLun => Some(Storage::Lun),
             Self::KillCeph { .. } | Self::HealCeph => Some(Storage::Ceph),
             Self::PowerOff { host } | Self::Cut { host, .. } if host == STORAGE => {
                 Some(Storage::Nfs)

@@ -61,6 +61,7 @@ pub enum Step {
     RestartNfs,
     KillCeph { daemon: String },
     ManagedCeph,
+    StorageOnLun,
     HealCeph,
     OwnerFencingOff,
     Revoke { host: String },
@@ -121,6 +122,7 @@ pub enum Value {
     NodeOf { vm: String },
     AddressOf { vm: String },
     GatewayOf { network: String },
+    ServerOf { storage: String },
     FromGuest { key: String, vm: String },
     Leader,
     OtherThan { hosts: Vec<String> },
@@ -138,6 +140,10 @@ pub enum Expectation {
     /// The SSH session that the latest `Login` opened still answers.
     LoginAnswers {
         vm: String,
+    },
+    ServerMoved {
+        storage: String,
+        from: String,
     },
     GatewayMoved {
         network: String,
@@ -360,6 +366,7 @@ impl Step {
                 Self::KillCeph { daemon: host(daemon) }
             }
             ["managed", "ceph"] => Self::ManagedCeph,
+            ["storage", "on", "a", "lun"] => Self::StorageOnLun,
             ["heal", "ceph"] => Self::HealCeph,
             ["owner", "fencing", "off"] => Self::OwnerFencingOff,
             ["revoke", target] => Self::Revoke { host: host(target) },
@@ -432,6 +439,7 @@ impl Value {
             ["node", "of", vm] => Self::NodeOf { vm: (*vm).to_owned() },
             ["address", "of", vm] => Self::AddressOf { vm: (*vm).to_owned() },
             ["gateway", "of", network] => Self::GatewayOf { network: (*network).to_owned() },
+            ["server", "of", storage] => Self::ServerOf { storage: (*storage).to_owned() },
             ["value", key, "of", vm] => {
                 Self::FromGuest { key: (*key).to_owned(), vm: (*vm).to_owned() }
             }
@@ -505,6 +513,9 @@ impl Expectation {
             ["login", "to", vm, "answers"] => Self::LoginAnswers { vm: owned(vm) },
             ["gateway", "of", network, "not", "on", host] => {
                 Self::GatewayMoved { network: owned(network), from: owned(host) }
+            }
+            ["server", "of", storage, "not", "on", host] => {
+                Self::ServerMoved { storage: owned(storage), from: owned(host) }
             }
             ["cluster", "version", number] => Self::ClusterVersion(number.parse()?),
             ["node", node, "can", name] => {

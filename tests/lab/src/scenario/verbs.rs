@@ -95,7 +95,7 @@ impl Runner<'_> {
                 .exec_ok(STORAGE, &["systemctl", "restart", "nfs-server"], COMMAND)
                 .map(drop),
             Step::KillCeph { daemon } => self.lab.run_ceph_script("kill", &[daemon.as_str()]),
-            Step::ManagedCeph => Ok(()),
+            Step::ManagedCeph | Step::StorageOnLun => Ok(()),
             Step::HealCeph => self.lab.run_ceph_script("heal", &[]),
             Step::OwnerFencingOff => self.set_owner_fencing(false),
             Step::Revoke { host } => self.revoke(host),
@@ -140,6 +140,9 @@ impl Runner<'_> {
             self.undo_nfs()?;
         }
         for node in self.lab.nodes() {
+            if self.lab.storage() == Storage::Lun {
+                self.lab.exec_ok(&node, &[cluster::SAN, "heal"], cluster::COMMAND)?;
+            }
             self.lab.set_watchdog_resets(&node, true)?;
             cluster::set_switch(self.lab, &node, None)?;
             self.lab.set_clock(&node)?;
@@ -256,6 +259,9 @@ impl Runner<'_> {
             }
             Value::AddressOf { vm } => cloud::listed_address(self.lab, vm)?,
             Value::GatewayOf { network } => cluster::gateway(self.lab, network)?,
+            Value::ServerOf { storage } => cluster::retry("a server", cluster::COMMAND, || {
+                cluster::server(self.lab, storage).map(Some)
+            })?,
             Value::FromGuest { key, vm } => self.guest_value(vm, key)?,
             Value::Leader => cluster::leader(self.lab)?,
             Value::OtherThan { hosts } => {

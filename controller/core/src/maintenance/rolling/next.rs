@@ -129,6 +129,10 @@ fn check_empty(state: &State, node: &Node) -> Result<(), String> {
     if !node.cordoned {
         return Err("the node is not drained".into());
     }
+    state.check_luns_spare(node.id).map_err(|risk| risk.to_string())?;
+    if state.is_handing_over_lun(node.id) {
+        return Err("another node is taking over the LUNs that it serves".into());
+    }
     let count = state.load_of(node.id).max(state.used_on(node.id).vms);
     if count == 0 {
         return Ok(());
@@ -148,6 +152,11 @@ fn check_back(state: &State, controllers: &Controllers, node: &Node) -> Result<(
     }
     if state.is_default_on_ceph() && !state.has_ceph(node.id) {
         return Err("the node has not mounted Ceph yet".into());
+    }
+    if !node.is_witness()
+        && let Some(lun) = state.live_luns().find(|it| !state.has_mounted(it, node.id))
+    {
+        return Err(format!("the node has not mounted {} yet", state.lun_name(lun)));
     }
     match node.storage_refusal() {
         Some(why) => Err(format!("the node cannot use the shared storage: {why}")),

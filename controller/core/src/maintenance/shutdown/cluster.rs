@@ -21,8 +21,8 @@ const LOST_NODE_MS: u64 = 15_000;
 /// How long `bell cluster start` waits for a VM that is pending. After that, the VM's start counts as failed, with the
 /// reason why it is pending.
 const PENDING_MS: u64 = 30_000;
-/// How long `bell cluster start` waits for managed Ceph, after its wait for the nodes.
-const CEPH_MS: u64 = 600_000;
+/// How long `bell cluster start` waits for managed Ceph or a LUN, after its wait for the nodes.
+const STORAGE_MS: u64 = 600_000;
 
 /// The next action for one VM.
 enum VmAction {
@@ -163,8 +163,15 @@ fn start(
         _ if state.awaits_ceph(vm, awaited_node) => {
             if let Some(why) = state.full_ceph(vm) {
                 failed(why)
-            } else if has_passed(shutdown.since, shutdown.node_timeout_ms + CEPH_MS, now) {
+            } else if has_passed(shutdown.since, shutdown.node_timeout_ms + STORAGE_MS, now) {
                 failed("Ceph is not available; see `bell storage ceph status`")
+            } else {
+                VmAction::Wait
+            }
+        }
+        _ if state.awaits_lun(vm, awaited_node) => {
+            if has_passed(shutdown.since, shutdown.node_timeout_ms + STORAGE_MS, now) {
+                failed("its storage's LUN is not served; see `bell storage list`")
             } else {
                 VmAction::Wait
             }

@@ -37,9 +37,11 @@ pub enum Departure {
 impl State {
     pub fn departure(&self, node: &Node) -> Departure {
         let own = self.load_of(node.id);
-        // A host with a controller or with Ceph must also wait for the VMs of other hosts: if it went down first, the
+        // A host with a controller, a LUN or Ceph must also wait for the VMs of other hosts: if it went down first, the
         // cluster could lose its quorum or its storage.
-        let is_needed = controller_on(self, node.id).is_some() || self.serves_ceph(node.id);
+        let is_needed = controller_on(self, node.id).is_some()
+            || self.serves_ceph(node.id)
+            || self.luns_served_by(node.id).next().is_some();
         if let Some(shutdown) = &self.shutdown.cluster
             && self.is_shut_down()
         {
@@ -60,16 +62,20 @@ impl State {
         }
         let others = leaving(self).filter(|it| is_needed && it.node != node.id);
         match (own, others.map(|it| self.load_of(it.node)).sum()) {
-            (0, 0) => Departure::Free("no VM is left on this host"),
+            (0, 0) if !self.is_handing_over_lun(node.id) => {
+                Departure::Free("no VM is left on this host")
+            }
             (own, others) => Departure::Waiting { own, others },
         }
     }
 
     /// Whether the drain of a host that is shutting down must not begin a migration now. Either the destination may be
-    /// about to announce its own shutdown, or too little of this host's shutdown timeout is left.
+    /// about to announce its own shutdown, or too little of this host's shutdown timeout is left. Any drain first waits
+    /// for its node's LUNs to move.
     pub(crate) fn holds_drain(&self, node: NodeId, now: u64) -> bool {
         let mark = self.shutdown.leaving.get(&node);
         mark.is_some_and(|it| is_settling(it, now) || it.is_too_late_to_migrate(now))
+            || self.is_handing_over_lun(node)
     }
 }
 

@@ -68,7 +68,7 @@ impl State {
         self.check_storage_path(path)
     }
 
-    fn check_storage_path(&self, path: &Path) -> Result<(), Rejection> {
+    pub(crate) fn check_storage_path(&self, path: &Path) -> Result<(), Rejection> {
         if !path.is_absolute() || path.iter().any(|part| part == "..") {
             let text = format!("`{}` is not an absolute path without `..`", path.display());
             return Err(Rejection::invalid(text));
@@ -92,7 +92,7 @@ impl State {
     }
 
     fn remove_storage(&mut self, at: u64, name: &str) -> Applied {
-        self.storage(name)?;
+        let path = self.storage(name)?.path;
         if name == DEFAULT_STORAGE {
             return Err(Rejection::invalid(
                 "the default storage holds the cluster's locks and cannot be removed",
@@ -112,10 +112,30 @@ impl State {
                 replication.name
             )));
         }
+        if self.lun_at(&path).is_some() {
+            self.check_unused_below(name, &path)?;
+        }
         self.catalog.storages.remove(name);
+        self.release_lun_at(&path);
         self.catalog.low_on_space.remove(name);
         self.catalog.encrypting.remove(name);
         self.done(at, format!("storage {name} was removed"))
+    }
+
+    /// Checks that no VM or repository has files in a storage that is about to be unmounted.
+    fn check_unused_below(&self, name: &str, path: &Path) -> Result<(), Rejection> {
+        let is_below = |file: &Path| file.starts_with(path);
+        let vm = self.vms.values().find(|vm| vm.referenced_files().into_iter().any(is_below));
+        let mut repositories = self.backups.repositories.iter();
+        let user = match (vm, repositories.find(|(_, it)| is_below(it.location.path.as_ref()))) {
+            (Some(vm), _) => format!("VM {}", vm.spec.name),
+            (None, Some((name, _))) => format!("the backup repository {name}"),
+            (None, None) => return Ok(()),
+        };
+        Err(Rejection::conflict(format!(
+            "cannot remove storage {name}: {user} has files there, and its LUN would be unmounted; move or remove \
+             that first"
+        )))
     }
 
     fn note_space(&mut self, at: u64, name: String, free_bytes: u64, total_bytes: u64) -> Applied {
@@ -142,11 +162,16 @@ impl State {
         let refuse = |why: String| {
             Err(Rejection::conflict(format!("cannot move the default storage: {why}")))
         };
-        // Only for managed Ceph does the cluster know that every node sees the same directory.
-        if self.nodes.len() > 1 {
+        // Only for a LUN or managed Ceph does the cluster know that every node sees the same directory.
+        if let Some(lun) = self.lun_at(to) {
+            if let Some(node) = self.compute_nodes().find(|it| !self.has_mounted(lun, it.id)) {
+                return refuse(format!("{} is not online, or has not mounted the LUN", node.name));
+            }
+        } else if self.nodes.len() > 1 {
             if !self.is_on_ceph(to) {
                 return refuse(
-                    "the cluster has more than one node, and the directory is not on managed Ceph"
+                    "the cluster has more than one node, and the directory is not on managed Ceph; for a SAN LUN, \
+                     give --lun"
                         .into(),
                 );
             }

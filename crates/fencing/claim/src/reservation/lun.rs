@@ -87,7 +87,7 @@ fn device_number(file: &File) -> io::Result<String> {
 
 /// Opens the device file in `/dev` of one SAN path. Returns `None` if the path has failed, or if that file's name now
 /// belongs to another device.
-fn open_path(sysfs: &Path) -> Option<File> {
+pub(super) fn open_path(sysfs: &Path) -> Option<File> {
     let node = Path::new("/dev").join(sysfs.file_name()?);
     let file = File::options().read(true).custom_flags(libc::O_NONBLOCK).open(node).ok()?;
     (device_number(&file).ok()? == attribute(sysfs, "dev").ok()?).then_some(file)

@@ -7,6 +7,7 @@ use super::scsi::Kind;
 use super::*;
 
 mod multipath;
+mod storage;
 
 /// A model of a LUN that follows SPC-4, 5.13: the registered keys, and the holder of the reservation.
 #[derive(Default)]

@@ -1,0 +1,108 @@
+//! `bell storage luns`, and adding a SAN LUN.
+
+use std::path::Path;
+
+use bellwether_proto::v1;
+use bellwether_types::size::describe;
+
+use super::{Session, work};
+use crate::args::LunArgs;
+use crate::client::{Cluster, Luns};
+use crate::exit::{Failure, Subject};
+use crate::output::{Sheet, Table, ToJson};
+
+/// Where the nodes mount LUNs, below the directory of a host's files.
+const MOUNT_POINTS: &str = "luns";
+
+/// The request that adds the LUN of these arguments, if they name one. It has no storage name yet.
+pub fn request(
+    args: &LunArgs,
+    erase: Option<&String>,
+    base: Option<&Path>,
+) -> Option<v1::AddLunRequest> {
+    let wwid = args.lun.clone()?;
+    let path = base.map(|it| it.join(MOUNT_POINTS).join(&wwid).display().to_string());
+    Some(v1::AddLunRequest {
+        wwid,
+        erase: erase.cloned().unwrap_or_default(),
+        network: args.lun_network.map(|it| it.to_string()).unwrap_or_default(),
+        path: path.unwrap_or_default(),
+        ..Default::default()
+    })
+}
+
+/// Returns where the nodes have mounted the LUN.
+pub async fn add(
+    session: &Session<'_>,
+    cluster: &Cluster,
+    request: &v1::AddLunRequest,
+) -> Result<String, Failure> {
+    let what = "add the LUN";
+    let call = async |mut client: Luns| client.add_lun(request.clone()).await;
+    let stream = cluster.change(what, &Subject::Cluster, call).await?;
+    let done = work::follow(session, cluster, what, &Subject::Cluster, stream).await?;
+    done.notes.iter().for_each(|note| session.output.warning(note));
+    Ok(done.volume.unwrap_or_default().path)
+}
+
+pub async fn list(session: &Session<'_>, cluster: &Cluster) -> Result<(), Failure> {
+    let call = async |mut client: Luns| client.list_luns(v1::ListLunsRequest {}).await;
+    let reply = cluster.query("list the LUNs", &Subject::Cluster, call).await?;
+    let mut table = Table::new(&["WWID", "SIZE", "MODEL", "PATHS UP", "STATE"]);
+    for lun in &reply.luns {
+        let paths = lun.nodes.iter().map(|it| {
+            format!(
+                "{} {}/{}",
+                it.node,
+                it.paths.iter().filter(|path| path.is_up).count(),
+                it.paths.len()
+            )
+        });
+        let separator = if lun.detail.is_empty() { "" } else { ": " };
+        table.row(vec![
+            lun.wwid.clone(),
+            describe(lun.bytes),
+            lun.model.clone(),
+            Vec::from_iter(paths).join(", "),
+            format!("{}{separator}{}", lun.state.replace('_', " "), lun.detail),
+        ]);
+    }
+    let json = reply.luns.iter().map(ToJson::to_json).collect();
+    session.output.table(
+        &json,
+        &table,
+        "no node sees a LUN; log in to the SAN on each, and see `multipath -ll`",
+    )?;
+    reply.problems.iter().for_each(|problem| session.output.warning(problem));
+    Ok(())
+}
+
+/// Adds the lines about a storage's LUN.
+pub fn show(sheet: &mut Sheet, lun: &v1::StorageLun) {
+    sheet
+        .add("LUN", &lun.wwid)
+        .add("Server", format!("{} ({})", lun.server, lun.condition))
+        .add(
+            "Successors",
+            if lun.successors.is_empty() { "none".into() } else { lun.successors.join(", ") },
+        )
+        .add("If it is lost", &lun.if_server_lost);
+    for node in &lun.nodes {
+        let paths = node
+            .paths
+            .iter()
+            .map(|it| format!("{} {}", it.device, if it.is_up { "up" } else { "down" }));
+        let paths = Vec::from_iter(paths);
+        sheet.add(
+            "Paths",
+            format!(
+                "{}: {}",
+                node.node,
+                if paths.is_empty() { "none".into() } else { paths.join(", ") }
+            ),
+        );
+    }
+    for problem in &lun.problems {
+        sheet.add("Problem", problem);
+    }
+}

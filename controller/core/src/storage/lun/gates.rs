@@ -1,0 +1,190 @@
+//! Queries about LUNs, and their checks for maintenance, shutdowns and failover.
+
+use std::path::Path;
+
+use bellwether_types::NodeId;
+
+use super::Lun;
+use crate::state::{State, Vm};
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum LunCondition {
+    Served,
+    Moving,
+    Unavailable,
+}
+
+impl LunCondition {
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Served => "served",
+            Self::Moving => "moving",
+            Self::Unavailable => "unavailable",
+        }
+    }
+}
+
+/// Why a LUN would not be available if a host went down.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum LunRisk {
+    #[error("{lun} is not served now; see `bell storage list`")]
+    NotServed { lun: String },
+    #[error("no node could serve {lun} instead of {node}; see `bell storage luns`")]
+    NoSuccessor { lun: String, node: String },
+}
+
+impl State {
+    /// The LUNs that have not been removed.
+    pub fn live_luns(&self) -> impl Iterator<Item = &Lun> {
+        self.luns.iter().filter(|it| !it.is_removed)
+    }
+
+    pub fn lun(&self, wwid: &str) -> Option<&Lun> {
+        self.live_luns().find(|it| it.wwid == wwid)
+    }
+
+    /// The LUN that holds this file or directory.
+    pub fn lun_at(&self, path: &Path) -> Option<&Lun> {
+        self.live_luns().find(|it| path.starts_with(&it.path))
+    }
+
+    pub fn default_lun(&self) -> Option<&Lun> {
+        self.lun_at(&self.cluster.as_ref()?.storage)
+    }
+
+    /// The name of the storage on a LUN.
+    pub fn storage_on(&self, lun: &Lun) -> Option<String> {
+        let found = self.storages().into_iter().find(|(_, it)| it.path.starts_with(&lun.path));
+        found.map(|(name, _)| name)
+    }
+
+    /// What messages call a LUN.
+    pub fn lun_name(&self, lun: &Lun) -> String {
+        match self.storage_on(lun) {
+            Some(name) => format!("storage {name}"),
+            None => format!("LUN {}", lun.wwid),
+        }
+    }
+
+    /// Whether a VM has its claim or a disk on a LUN.
+    pub fn uses_lun(&self, vm: &Vm, lun: &Lun) -> bool {
+        self.cluster.as_ref().is_some_and(|it| it.storage.starts_with(&lun.path))
+            || vm.spec.disks.iter().any(|it| it.path.starts_with(&lun.path))
+    }
+
+    /// How many VMs would stall with a LUN.
+    pub fn vms_running_on_lun(&self, lun: &Lun) -> usize {
+        self.vms.values().filter(|vm| vm.place.runner().is_some() && self.uses_lun(vm, lun)).count()
+    }
+
+    /// Whether a node is online, and has mounted a LUN in its present boot.
+    pub fn has_mounted(&self, lun: &Lun, node: NodeId) -> bool {
+        let boot = self.nodes.get(&node).filter(|it| it.is_online()).and_then(|it| it.boot_id);
+        boot.is_some_and(|boot| lun.health.mounted.contains(&(node, boot)))
+    }
+
+    /// Whether a node has yet to mount the default storage, which its agent does only after it has started.
+    pub fn awaits_default_lun(&self, node: NodeId) -> bool {
+        self.default_lun().is_some_and(|lun| !self.has_mounted(lun, node))
+    }
+
+    /// Whether a VM's start must wait for a LUN: on `node` if that is given, and otherwise on any node.
+    pub(crate) fn awaits_lun(&self, vm: &Vm, node: Option<NodeId>) -> bool {
+        let is_ready = |lun: &Lun| {
+            let mut nodes = lun.health.mounted.iter().map(|it| it.0);
+            lun.health.is_served
+                && nodes.any(|it| node.is_none_or(|node| node == it) && self.has_mounted(lun, it))
+        };
+        self.live_luns().any(|lun| self.uses_lun(vm, lun) && !is_ready(lun))
+    }
+
+    /// Whether a node is drained or shuts down, and so should serve nothing.
+    pub(super) fn is_leaving_service(&self, node: NodeId) -> bool {
+        self.nodes.get(&node).is_some_and(|it| it.cordoned)
+    }
+
+    /// The nodes that could replace a LUN's server now.
+    pub fn successors(&self, lun: &Lun) -> Vec<NodeId> {
+        let mut nodes = Vec::from_iter(lun.health.able.iter().copied());
+        nodes.retain(|node| Some(*node) != lun.server && self.has_mounted(lun, *node));
+        nodes
+    }
+
+    /// Whether a successor is in service, so that a drain moves the server.
+    fn can_hand_over(&self, lun: &Lun) -> bool {
+        self.successors(lun).into_iter().any(|it| !self.is_leaving_service(it))
+    }
+
+    pub fn lun_condition(&self, lun: &Lun) -> LunCondition {
+        let is_able = |node: &NodeId| self.nodes.get(node).is_some_and(|it| it.is_online());
+        if lun.health.is_served {
+            LunCondition::Served
+        } else if lun.health.able.iter().any(is_able) {
+            LunCondition::Moving
+        } else {
+            LunCondition::Unavailable
+        }
+    }
+
+    /// The LUNs that would stall if a node went down: those that it serves, or may still serve.
+    pub fn luns_served_by(&self, node: NodeId) -> impl Iterator<Item = &Lun> {
+        self.live_luns().filter(move |it| it.server == Some(node) || it.previous == Some(node))
+    }
+
+    /// Whether a drain of this node is about to move a LUN's server, or is moving it.
+    pub fn is_handing_over_lun(&self, node: NodeId) -> bool {
+        !self.is_shut_down()
+            && self.luns_served_by(node).any(|lun| {
+                if lun.server == Some(node) {
+                    self.can_hand_over(lun)
+                } else {
+                    self.lun_condition(lun) == LunCondition::Moving
+                }
+            })
+    }
+
+    /// Checks that a VM's LUNs would be served without a node's host.
+    pub fn check_luns_survive(&self, vm: &Vm, node: NodeId) -> Result<(), LunRisk> {
+        for lun in self.live_luns().filter(|lun| self.uses_lun(vm, lun)) {
+            if !lun.health.is_served {
+                return Err(LunRisk::NotServed { lun: self.lun_name(lun) });
+            }
+            if lun.server == Some(node) && self.successors(lun).is_empty() {
+                return Err(self.no_successor(lun, node));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that a host may go down for maintenance. A LUN without a successor may stop if no VM needs it.
+    pub fn check_luns_spare(&self, node: NodeId) -> Result<(), LunRisk> {
+        // The host before this one in a rolling maintenance returns first.
+        let returning = self.maintenance.as_ref().and_then(|it| it.drained);
+        for lun in self.live_luns().filter(|lun| lun.server == Some(node)) {
+            let has_successor = self.can_hand_over(lun)
+                || self.successors(lun).into_iter().any(|it| Some(it) == returning);
+            if !has_successor && self.vms_running_on_lun(lun) > 0 {
+                return Err(self.no_successor(lun, node));
+            }
+        }
+        Ok(())
+    }
+
+    fn no_successor(&self, lun: &Lun, node: NodeId) -> LunRisk {
+        LunRisk::NoSuccessor { lun: self.lun_name(lun), node: self.node_name(node) }
+    }
+
+    /// What the loss of a LUN's server would cost, in words.
+    pub fn cost_of_losing_server(&self, lun: &Lun) -> String {
+        let vms = match self.vms_running_on_lun(lun) {
+            0 => "no running VM uses it, and it would be unavailable".to_owned(),
+            1 => "1 VM would stall".to_owned(),
+            count => format!("{count} VMs would stall"),
+        };
+        if self.successors(lun).is_empty() {
+            format!("{vms} until that host returns, because no other node can serve it")
+        } else {
+            format!("{vms} for some seconds, until another node serves it")
+        }
+    }
+}

@@ -1,0 +1,282 @@
+//! Decides which node serves a LUN.
+//!
+//! The nodes' probes of the server decide whether it has failed, not its agent's renewals. So a server stays while its
+//! agent restarts, or while only the controllers cannot reach it.
+
+use std::collections::BTreeMap;
+
+use bellwether_types::{BootId, NodeId};
+
+use super::{Lun, LunChange, LunHealth};
+use crate::config::Timing;
+use crate::state::State;
+
+/// How many leases a server may need to replay its file system's log, or to format the LUN.
+const START_LEASES: u64 = 40;
+/// After so many leases on the leader's host, a server moves away, so that one failure does not need an election first.
+const BESIDE_LEADER_LEASES: u64 = 100;
+/// If a server could not leave a drained node, it stays for so many leases, because each attempt stalls the VMs.
+const RETRY_LEASES: u64 = 20;
+/// The wait before another attempt doubles at most this often.
+const DOUBLINGS_MAX: u32 = 5;
+
+/// One node's report on one LUN.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct LunReport {
+    pub boot_id: BootId,
+    pub paths_up: usize,
+    /// Whether the node has what it needs to serve the LUN.
+    pub is_able: bool,
+    pub is_mounted: bool,
+    /// The server and epoch that last answered the node's probes.
+    pub heard: Option<(NodeId, u32)>,
+    /// For how long the probes have had no answer.
+    pub silent_ms: u64,
+    /// The epoch of a server on the node that has registered its key, and does not serve yet.
+    pub starting: Option<u32>,
+    /// The highest epoch that the node knows of.
+    pub highest_epoch: u32,
+    pub problems: Vec<String>,
+}
+
+/// The recent reports of the online nodes.
+pub type Reports = BTreeMap<NodeId, LunReport>;
+
+/// What a round decides from.
+pub struct Round<'a> {
+    pub state: &'a State,
+    pub lun: &'a Lun,
+    pub reports: &'a Reports,
+    /// The node on the leader's host.
+    pub leader: Option<NodeId>,
+    pub timing: &'a Timing,
+    pub now: u64,
+}
+
+/// The leader's memory of one LUN.
+#[derive(Clone, Default, Debug)]
+pub struct Watch {
+    /// The epoch that this leader saw last, and since when.
+    seen: Option<(u32, u64)>,
+    /// The server has until then to answer.
+    awaited_until: u64,
+    /// The servers that have failed since the LUN was last served, the latest last.
+    failed: Vec<NodeId>,
+    beside_leader_since: Option<u64>,
+    no_planned_move_until: u64,
+}
+
+enum Verdict {
+    Answers,
+    Silent,
+    Undecided,
+}
+
+impl Watch {
+    pub fn round(&mut self, round: &Round<'_>) -> Option<LunChange> {
+        let Round { lun, reports, .. } = round;
+        if lun.is_removed {
+            let is_unmounted = !reports.is_empty() && reports.values().all(|it| !it.is_mounted);
+            if lun.server.is_some() && is_unmounted {
+                return Some(round.appoint(None, "it was removed".into()));
+            }
+            return None;
+        }
+        // This state is older than the LUN's, as after a recovery.
+        if let Some((node, epoch)) = round.later_server() {
+            let why = "it has served the storage since this state was saved".into();
+            return Some(LunChange::Appoint {
+                wwid: lun.wwid.clone(),
+                server: Some(node),
+                epoch,
+                why,
+            });
+        }
+        self.follow_start(round);
+        let Some(server) = lun.server else {
+            let first = self.choose(round, |_| true);
+            return first.map(|it| round.appoint(Some(it), "it is new".into()));
+        };
+        let is_served = match round.verdict() {
+            Verdict::Answers => true,
+            Verdict::Silent if round.now >= self.awaited_until => {
+                if let Some(change) = self.replace(round, server) {
+                    return Some(change);
+                }
+                false
+            }
+            Verdict::Silent => lun.health.is_served,
+            Verdict::Undecided => return None,
+        };
+        let health = round.health(is_served);
+        if health != lun.health {
+            return Some(LunChange::Note { wwid: lun.wwid.clone(), epoch: lun.epoch, health });
+        }
+        if matches!(round.verdict(), Verdict::Answers) {
+            if !std::mem::take(&mut self.failed).is_empty()
+                && round.state.is_leaving_service(server)
+            {
+                self.no_planned_move_until = round.now + RETRY_LEASES * round.timing.lease_ms;
+            }
+            return self.planned_move(round, server);
+        }
+        None
+    }
+
+    /// Gives a new server time to start.
+    fn follow_start(&mut self, round: &Round<'_>) {
+        let Round { lun, timing, now, .. } = *round;
+        let since = match self.seen {
+            Some((epoch, since)) if epoch == lun.epoch => since,
+            _ => {
+                let doublings = (self.failed.len().saturating_sub(1) as u32).min(DOUBLINGS_MAX);
+                let wait_ms = (2 * timing.lease_ms) << doublings;
+                self.awaited_until = if lun.health.is_served { 0 } else { now + wait_ms };
+                self.beside_leader_since = None;
+                now
+            }
+        };
+        // A server can also restart in its epoch, long after its appointment.
+        let since = if matches!(round.verdict(), Verdict::Answers) { now } else { since };
+        self.seen = Some((lun.epoch, since));
+        let report = lun.server.and_then(|it| round.reports.get(&it));
+        if report.is_some_and(|it| it.starting == Some(lun.epoch) && it.is_able)
+            && now.saturating_sub(since) < START_LEASES * timing.lease_ms
+        {
+            self.awaited_until = now + timing.lease_ms;
+        } else if matches!(round.verdict(), Verdict::Answers) {
+            self.awaited_until = 0;
+        }
+    }
+
+    fn replace(&mut self, round: &Round<'_>, server: NodeId) -> Option<LunChange> {
+        // A server restarts by itself, unless the LUN has seen a later epoch.
+        let is_superseded = round.highest_epoch() > round.lun.epoch;
+        let next = self.choose(round, |it| it != server);
+        let next = next.or_else(|| self.choose(round, |_| is_superseded))?;
+        if self.failed.len() > round.state.nodes.len() + DOUBLINGS_MAX as usize {
+            self.failed.remove(0);
+        }
+        self.failed.push(server);
+        let why = format!("the nodes cannot reach it on {}", round.state.node_name(server));
+        Some(round.appoint(Some(next), why))
+    }
+
+    fn planned_move(&mut self, round: &Round<'_>, server: NodeId) -> Option<LunChange> {
+        let Round { state, lun, leader, timing, now, .. } = *round;
+        if state.is_shut_down() || state.is_recovering() || now < self.no_planned_move_until {
+            return None;
+        }
+        let successors = state.successors(lun);
+        let is_fit = |node: NodeId| {
+            successors.contains(&node) && !state.is_leaving_service(node) && round.hears(node)
+        };
+        let name = state.node_name(server);
+        if state.is_leaving_service(server) {
+            let next = self.choose(round, is_fit)?;
+            return Some(round.appoint(Some(next), format!("{name} is drained")));
+        }
+        // With fewer controllers, the loss of the leader's host ends the quorum anyway.
+        if leader != Some(server) || state.controllers.len() < 3 || state.maintenance.is_some() {
+            self.beside_leader_since = None;
+            return None;
+        }
+        let since = *self.beside_leader_since.get_or_insert(now);
+        if now.saturating_sub(since) < BESIDE_LEADER_LEASES * timing.lease_ms {
+            return None;
+        }
+        let paths = |node| round.reports.get(&node).map_or(0, |it| it.paths_up);
+        let next = self.choose(round, |it| is_fit(it) && paths(it) >= paths(server))?;
+        Some(round.appoint(Some(next), format!("{name} also has the leading controller")))
+    }
+
+    fn choose(&self, round: &Round<'_>, allows: impl Fn(NodeId) -> bool) -> Option<NodeId> {
+        let Round { state, reports, leader, .. } = *round;
+        let able = reports.iter().filter(|(node, report)| report.is_able && allows(**node));
+        let best = able.min_by_key(|&(&node, report)| {
+            (
+                self.failed.iter().rposition(|it| *it == node),
+                state.is_leaving_service(node),
+                std::cmp::Reverse(report.paths_up.min(2)),
+                leader == Some(node),
+                state.luns_served_by(node).count(),
+            )
+        });
+        best.map(|(node, _)| *node)
+    }
+}
+
+impl Round<'_> {
+    fn hears(&self, node: NodeId) -> bool {
+        self.reports.get(&node).is_some_and(|it| {
+            it.heard.is_some_and(|(_, epoch)| epoch == self.lun.epoch)
+                && it.silent_ms < self.timing.suspect_after_ms
+        })
+    }
+
+    /// A tie is in the server's favour, because a successor would do no better.
+    fn verdict(&self) -> Verdict {
+        let (mut hearing, mut silent, mut unknown) = (0, 0, 0);
+        for node in self.state.compute_nodes().filter(|it| it.is_online()) {
+            match self.reports.get(&node.id) {
+                Some(_) if self.hears(node.id) => hearing += 1,
+                // Its agent has just started.
+                Some(it) if it.heard.is_none() && it.silent_ms < self.timing.suspect_after_ms => {
+                    unknown += 1
+                }
+                Some(_) => silent += 1,
+                None => unknown += 1,
+            }
+        }
+        if silent > hearing + unknown {
+            Verdict::Silent
+        } else if hearing > 0 && hearing >= silent {
+            Verdict::Answers
+        } else {
+            Verdict::Undecided
+        }
+    }
+
+    fn later_server(&self) -> Option<(NodeId, u32)> {
+        let recent = self.reports.values().filter(|it| it.silent_ms < self.timing.suspect_after_ms);
+        let latest = recent.filter_map(|it| it.heard).max_by_key(|(_, epoch)| *epoch);
+        latest
+            .filter(|(node, epoch)| *epoch > self.lun.epoch && self.state.nodes.contains_key(node))
+    }
+
+    fn highest_epoch(&self) -> u32 {
+        self.reports.values().map(|it| it.highest_epoch).fold(self.lun.epoch, u32::max)
+    }
+
+    fn appoint(&self, server: Option<NodeId>, why: String) -> LunChange {
+        let epoch = self.highest_epoch().saturating_add(1);
+        LunChange::Appoint { wwid: self.lun.wwid.clone(), server, epoch, why }
+    }
+
+    fn health(&self, is_served: bool) -> LunHealth {
+        let mut health = LunHealth { is_served, ..LunHealth::default() };
+        for node in self.state.compute_nodes().filter(|it| it.is_online()) {
+            let (id, old) = (node.id, &self.lun.health);
+            let Some(report) = self.reports.get(&id) else {
+                // A new leader has no report yet.
+                health.mounted.extend(old.mounted.iter().filter(|it| it.0 == id));
+                health.able.extend(old.able.get(&id));
+                let prefix = format!("on {}, ", node.name);
+                health
+                    .problems
+                    .extend(old.problems.iter().filter(|it| it.starts_with(&prefix)).cloned());
+                continue;
+            };
+            if report.is_mounted {
+                health.mounted.push((id, report.boot_id));
+            }
+            if report.is_able {
+                health.able.insert(id);
+            }
+            health
+                .problems
+                .extend(report.problems.iter().map(|it| format!("on {}, {it}", node.name)));
+        }
+        health
+    }
+}

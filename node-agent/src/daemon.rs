@@ -1,0 +1,42 @@
+//! Starts a storage daemon, which outlives the agent. Under systemd it gets a transient unit.
+
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use bellwether_ceph::host::{command, run};
+use bellwether_ceph::{Context, Result};
+
+use crate::config::AgentConfig;
+
+/// At a host's shutdown, the daemons must stop after the VMs and the mounts, and before the network and the SAN.
+const UNIT_PROPERTIES: [&str; 6] = [
+    "After=network-online.target iscsid.service open-iscsi.service multipathd.service",
+    "Before=remote-fs-pre.target bellwether-guests.service",
+    "Wants=remote-fs-pre.target",
+    "LimitNOFILE=1048576",
+    "TasksMax=infinity",
+    "OOMScoreAdjust=-600",
+];
+
+pub fn uses_systemd(settings: &AgentConfig) -> bool {
+    // Only the packaged unit gives the agent a cgroup for its guests.
+    settings.guests_group.is_some() && Path::new("/run/systemd/system").is_dir()
+}
+
+/// Blocks. Call it within the async runtime, which reaps a plain process. `name` is part of the unit's.
+pub fn start(settings: &AgentConfig, name: &str, mut daemon: Command) -> Result<()> {
+    if uses_systemd(settings) {
+        let mut start = command("systemd-run");
+        start.args([&format!("--unit=bellwether-{name}.service"), "--collect"]);
+        start.args(UNIT_PROPERTIES.map(|it| format!("--property={it}")));
+        for (variable, value) in daemon.get_envs() {
+            let value = value.unwrap_or_default().display();
+            start.arg(format!("--setenv={}={value}", variable.display()));
+        }
+        return run(start.arg(daemon.get_program()).args(daemon.get_args())).map(drop);
+    }
+    let program = daemon.get_program().to_owned();
+    daemon.process_group(0).stdout(Stdio::null()).stderr(Stdio::null());
+    tokio::process::Command::from(daemon).spawn().map(drop).context("run", program.as_ref())
+}

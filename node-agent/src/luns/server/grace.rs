@@ -1,0 +1,132 @@
+//! Tells the nodes where the server's address now is, and ends the grace period once only lost hosts are missing.
+
+use std::collections::BTreeSet;
+use std::net::{Ipv6Addr, UdpSocket};
+use std::path::{Path, PathBuf};
+use std::thread::sleep;
+use std::time::Duration;
+
+use bellwether_agent_core::grace::Awaited;
+use bellwether_claim::Claim;
+use bellwether_proto::v1;
+use bellwether_types::NodeId;
+use bellwether_types::lun::LunTimes;
+
+use super::clients::Clients;
+use super::gate::{Gate, INTERFACE};
+use super::nfsd::Nfsd;
+use crate::luns::error::{Context, Result, set};
+use crate::luns::files::ServerDir;
+use crate::luns::network::{Network, ip};
+
+/// The port of the discard service.
+const ANY_PORT: u16 = 9;
+
+pub struct Grace {
+    dir: ServerDir,
+    end_grace: PathBuf,
+    claims: PathBuf,
+    network: Network,
+    times: LunTimes,
+}
+
+impl Grace {
+    pub fn new(
+        dir: ServerDir,
+        nfsd: &Nfsd,
+        network: Network,
+        times: LunTimes,
+        export: &Path,
+    ) -> Self {
+        Self {
+            dir,
+            end_grace: nfsd.file("v4_end_grace"),
+            claims: export.join("claims"),
+            network,
+            times,
+        }
+    }
+
+    pub fn run(&self, gate: &Gate, clients: &Clients) {
+        let mut answered = BTreeSet::new();
+        loop {
+            let Some(opened) = gate.opened() else {
+                sleep(Duration::from_millis(5));
+                continue;
+            };
+            let awaited = clients.awaited();
+            let config = self.dir.config().unwrap_or_default();
+            let mut outcome = self.call(&config.clients);
+            // Measure first, so that the search has lasted at least this long.
+            let waited_ms = opened.elapsed().as_millis() as u64;
+            if let Some(awaited) = &awaited
+                && waited_ms >= self.times.search_ms
+            {
+                outcome =
+                    outcome.and_then(|()| self.judge(awaited, &config, waited_ms, &mut answered));
+            }
+            if let Err(error) = outcome {
+                tracing::warn!(%error, "cannot shorten the grace period");
+            }
+            let pause_ms = if awaited.is_some() { self.times.probe_ms } else { self.times.gate_ms };
+            sleep(Duration::from_millis(pause_ms));
+        }
+    }
+
+    /// Sends each node a datagram. The neighbour solicitation before it gives the node this interface's MAC address.
+    fn call(&self, nodes: &[v1::LunClient]) -> Result<()> {
+        let socket = UdpSocket::bind((self.network.server(), 0)).at("open", "a UDP socket")?;
+        socket.set_nonblocking(true).at("open", "a UDP socket")?;
+        for client in nodes {
+            let _it_may_be_down =
+                socket.send_to(&[], (self.network.client(NodeId(client.node)), ANY_PORT));
+        }
+        Ok(())
+    }
+
+    fn judge(
+        &self,
+        awaited: &BTreeSet<NodeId>,
+        config: &v1::LunConfig,
+        waited_ms: u64,
+        answered: &mut BTreeSet<NodeId>,
+    ) -> Result<()> {
+        // A client of no known node is awaited in full.
+        answered.insert(NodeId(0));
+        if !awaited.is_disjoint(answered) {
+            return Ok(());
+        }
+        for line in ip(&["-6", "neighbour", "show", "dev", INTERFACE])?.lines() {
+            let address = line.split(' ').next().and_then(|it| it.parse::<Ipv6Addr>().ok());
+            if line.contains("lladdr") {
+                answered.extend(address.and_then(|it| self.network.node_at(it)));
+            }
+        }
+        let may_be_dropped = |node: &NodeId| {
+            let client = config.clients.iter().find(|it| it.node == node.0);
+            let lost_boot = client.map(|it| it.lost_boot_id.as_str()).filter(|it| !it.is_empty());
+            let has_answered = answered.contains(node);
+            let is_lost_with_promises =
+                !has_answered && lost_boot.is_some_and(|it| self.has_promises(*node, it));
+            Awaited { has_answered, is_lost_with_promises }.may_be_dropped(waited_ms, self.times)
+        };
+        if awaited.iter().all(may_be_dropped) {
+            tracing::info!(?awaited, "ending the grace period without these nodes");
+            set(&self.end_grace, "Y")?;
+        }
+        Ok(())
+    }
+
+    /// Whether each claim on this LUN that a node took in this boot has a pause promise. If the claims are elsewhere,
+    /// their locks are not at stake.
+    fn has_promises(&self, node: NodeId, boot_id: &str) -> bool {
+        let Ok(entries) = std::fs::read_dir(&self.claims) else { return !self.claims.exists() };
+        let paths = entries.flatten().map(|it| it.path());
+        paths.filter(|it| it.extension().is_some_and(|it| it == "claim")).all(|path| {
+            Claim::inspect(&path).is_ok_and(|(slot, _)| {
+                let is_its = slot.record.node == node && slot.record.boot_id.to_string() == boot_id;
+                !is_its || slot.promise.is_some()
+            })
+        })
+    }
+}
