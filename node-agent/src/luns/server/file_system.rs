@@ -20,8 +20,8 @@ use crate::luns::error::{Context, LunError, Result, set};
 use crate::luns::examine::signatures;
 use crate::luns::superblock::{Superblock, label_of};
 
-/// The features that every supported kernel can mount, whichever host formats the LUN. They include reflinks.
-const FEATURES: &str = "/usr/share/xfsprogs/mkfs/lts_5.15.conf";
+/// Turns off the features of a newer `mkfs.xfs` that hosts with Linux 6.1 could not mount.
+const OLD_FEATURES: [&str; 4] = ["-i", "exchange=0", "-n", "parent=0"];
 const RESCAN_INTERVAL: Duration = Duration::from_secs(15);
 
 pub struct FileSystem {
@@ -72,8 +72,9 @@ impl FileSystem {
         let device = self.device.device();
         run(command("wipefs").args(["--all", "--force"]).arg(&device))?;
         let mut mkfs = command("mkfs.xfs");
-        if Path::new(FEATURES).exists() {
-            mkfs.args(["-c", &format!("options={FEATURES}")]);
+        let dry_run = run(command("mkfs.xfs").args(["-N", "-f"]).args(OLD_FEATURES).arg(&device));
+        if dry_run.is_ok() {
+            mkfs.args(OLD_FEATURES);
         }
         // Discarding all blocks could take an array hours.
         mkfs.args([
@@ -83,7 +84,7 @@ impl FileSystem {
             "-L",
             &label_of(cluster),
             "-m",
-            &format!("uuid={}", lun.uuid),
+            &format!("reflink=1,uuid={}", lun.uuid),
         ]);
         Ok(run(mkfs.arg(device)).map(drop)?)
     }
