@@ -276,3 +276,17 @@ async fn a_cutover_maps_a_nic_that_was_added_after_the_copy() -> Result<()> {
     site.refused("vm cutover web --yes --map-network vmbr7=bridge:absent0", "absent0").await?;
     site.cluster.finish()
 }
+
+#[tokio::test]
+async fn a_discard_frees_the_names_of_the_disks_before_it_returns() -> Result<()> {
+    let site = Site::without_repository(Options::patient(1)).await?;
+    let import = stopped_source(&site, "")?;
+    site.bell(&import).await?;
+    site.bell("vm cutover web --discard --yes").await?;
+    let disks = site.bell("disk list").await?;
+    ensure!(disks == json!([]), "{disks}");
+    site.bell(&import).await?;
+    let disks = site.bell("disk list").await?;
+    ensure!(disks[0]["name"] == "web-0", "{disks}");
+    site.cluster.finish()
+}

@@ -94,6 +94,15 @@ pub async fn hold(task: &Arc<Task>) -> Result<v1::WorkProgress, Error> {
     if controller.state().vms.contains_key(&id) {
         return Ok(v1::WorkProgress { vm_id: id.to_string(), ..Default::default() });
     }
+    // The leader would delete the disks only after the task, and the next import could not take their names yet.
+    if task.has_given_up() {
+        for path in &paths {
+            let is_left = is_unfinished(&controller.state(), path);
+            if is_left {
+                let _else_deleted_after_the_task = delete_volume(controller, path).await;
+            }
+        }
+    }
     outcome?;
     Err(disk_gone())
 }
