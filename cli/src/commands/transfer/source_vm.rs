@@ -177,14 +177,12 @@ fn disk_directories(given: &[PathBuf]) -> Result<Vec<String>, Failure> {
     given.iter().map(|directory| search::absolute(directory)).collect()
 }
 
-fn warn_of_unused_mappings(
-    output: &Output,
-    mappings: &[(String, String)],
-    vms: &[Planned<Import>],
-) {
+fn warn_of_unused_mappings<T>(output: &Output, mappings: &[(String, String)], vms: &[Planned<T>]) {
     let mut networks = BTreeSet::new();
-    for vm in vms.iter().filter_map(|vm| vm.plan.source.as_ref()) {
-        for nic in &vm.nics {
+    for vm in vms {
+        // A VM that was blocked before it was planned may be on any network.
+        let Some(source) = &vm.plan.source else { return };
+        for nic in &source.nics {
             let name = nic.network.to_ascii_lowercase();
             networks.insert(format!("{name}.{}", nic.vlan));
             networks.insert(name);

@@ -122,6 +122,18 @@ fn a_blocked_vm_or_a_wrong_command_changes_nothing() {
 }
 
 #[test]
+fn a_mapping_that_no_nic_of_the_wave_needs_gets_a_warning() {
+    let (lab, _state, directory) = waves();
+    let file = format!("{directory}/db.xml");
+    let nic = "<interface type='bridge'><source bridge='br0'/><model type='virtio'/></interface></devices>";
+    let xml = std::fs::read_to_string(&file).unwrap().replace("</devices>", nic);
+    std::fs::write(&file, xml).unwrap();
+    let ran = lab.bell("vm cutover --all --dry-run --map-network br0=lan --map-network br9=lan");
+    expect(&ran, 0, "--map-network names `br9`, but no NIC is on it");
+    assert!(!ran.stderr.contains("`br0`"), "{ran:?}");
+}
+
+#[test]
 fn each_copy_of_a_wave_is_tested() {
     let (lab, state, _) = waves();
     state.lock().fails = "app".into();

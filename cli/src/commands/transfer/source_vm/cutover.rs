@@ -14,7 +14,7 @@ use bellwether_proto::v1;
 use bellwether_types::text::{excerpt, shell_word};
 
 use super::wave::{self, Action};
-use super::{disk_directories, mappings, run, search};
+use super::{disk_directories, mappings, run, search, warn_of_unused_mappings};
 use crate::args::CutoverArgs;
 use crate::command_line::cluster_options;
 use crate::commands::Session;
@@ -65,6 +65,7 @@ pub async fn cutover(session: &Session<'_>, args: &CutoverArgs) -> Result<(), Fa
         vms.push(vm);
     }
     wave::block_duplicates(&mut vms);
+    warn_of_unused_mappings(session.output, &args.map_network, &vms);
     if args.dry_run {
         return wave::show(session.output, CUTOVER, &vms);
     }
