@@ -3,6 +3,7 @@
 use bellwether_core::State;
 use bellwether_core::vm::profile::{KEY_LEN_MAX, PAIRS_MAX, is_key_character};
 use bellwether_import::Devices;
+use bellwether_import::source_vm::{restate_bus, restate_model};
 use bellwether_proto::v1;
 use bellwether_types::disk::{SERIAL_LEN_MAX, is_serial};
 use bellwether_types::spec::MEMORY_STEP_MIB;
@@ -41,14 +42,18 @@ pub fn spec(
         ));
     }
     let hardware = hardware(source, &devices, reply);
+    let is_overridden = is_plain || !options.disk_bus.is_empty();
+    if is_overridden {
+        restate_bus(&mut reply.differences, devices.disk_bus);
+    }
     let mut disks = Vec::new();
     for (index, disk) in source.disks.iter().enumerate() {
-        let is_overridden = is_plain || !options.disk_bus.is_empty();
         let bus = if is_overridden { devices.disk_bus.to_string() } else { disk.bus.clone() };
         let sector_bytes = sector_bytes(request, findings, index);
         disks.push(v1::Disk { sector_bytes, ..self::disk(disk, bus, reply) });
     }
     if is_plain || !options.nic_model.is_empty() {
+        restate_model(&mut reply.differences, devices.nic_model);
         for nic in &mut nics {
             nic.model = devices.nic_model.to_string();
         }

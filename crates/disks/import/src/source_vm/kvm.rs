@@ -2,10 +2,16 @@
 
 use bellwether_proto::v1;
 use bellwether_types::text::excerpt;
-use bellwether_types::vm::DiskBus;
+use bellwether_types::vm::{DiskBus, NicModel};
 
 use super::common::listed;
 use crate::guest::{Controller, Guest};
+
+/// Parts of the differences that [`restate_bus`] and [`restate_model`] look for.
+const BUS_OF: &str = "the bus of ";
+const MODEL_OF: &str = "the model of ";
+const BECOMES_SATA: &str = " becomes SATA";
+const BECOMES_VIRTIO: &str = " becomes virtio-blk";
 
 /// The controller of a disk in QEMU.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -42,13 +48,13 @@ pub(super) fn note_new_buses(vm: &mut v1::SourceVm, labels: &[String]) {
     }
     if !on_virtio.is_empty() {
         vm.differences.push(format!(
-            "the bus of {} becomes virtio-blk, so /dev/sda becomes /dev/vda and names in /dev/disk/by-id change; \
+            "{BUS_OF}{}{BECOMES_VIRTIO}, so /dev/sda becomes /dev/vda and names in /dev/disk/by-id change; \
              mount by UUID or label",
             listed(&on_virtio)
         ));
     }
     if !on_sata.is_empty() {
-        vm.differences.push(format!("the bus of {} becomes SATA", listed(&on_sata)));
+        vm.differences.push(format!("{BUS_OF}{}{BECOMES_SATA}", listed(&on_sata)));
     }
 }
 
@@ -57,8 +63,36 @@ pub(super) fn note_new_model(vm: &mut v1::SourceVm, nic: &v1::SourceNic, old_mod
     if old_model != nic.model && !old_model.starts_with("virtio") {
         let (label, old_model) = (excerpt(&nic.label), excerpt(old_model));
         vm.differences
-            .push(format!("the model of {label} changes from `{old_model}` to `{}`", nic.model));
+            .push(format!("{MODEL_OF}{label} changes from `{old_model}` to `{}`", nic.model));
     }
+}
+
+/// Corrects a reader's differences for a VM whose disks all get `bus`, whichever the reader has chosen.
+pub fn restate_bus(differences: &mut [String], bus: DiskBus) {
+    let (wrong, right) = match bus {
+        DiskBus::Sata => (BECOMES_VIRTIO, BECOMES_SATA),
+        _ => (BECOMES_SATA, BECOMES_VIRTIO),
+    };
+    for difference in differences {
+        if difference.starts_with(BUS_OF)
+            && let Some(at) = difference.rfind(wrong)
+        {
+            difference.replace_range(at.., right);
+        }
+    }
+}
+
+/// Corrects a reader's differences for a VM whose NICs all get `model`, whichever the reader has chosen.
+pub fn restate_model(differences: &mut Vec<String>, model: NicModel) {
+    for difference in differences.iter_mut() {
+        if difference.starts_with(MODEL_OF)
+            && let Some(at) = difference.rfind(" to `")
+        {
+            difference.replace_range(at.., &format!(" to `{model}`"));
+        }
+    }
+    let unchanged = format!(" from `{model}` to `{model}`");
+    differences.retain(|it| !it.ends_with(&unchanged));
 }
 
 /// `SourceDisk.format` for QEMU's name of a format. One that cannot be imported is a blocker.
@@ -119,5 +153,40 @@ pub(super) fn check_architecture(vm: &mut v1::SourceVm, architecture: &str) {
             "the VM has the architecture `{}`, and only x86 is supported; install the guest again in a new VM",
             excerpt(architecture)
         ));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::source_vm::read_description;
+
+    fn differences(os: &str) -> Vec<String> {
+        let config = format!(
+            "name: web\nmemory: 64\nostype: {os}\nscsihw: virtio-scsi-pci\nscsi0: local:100/vm-100-disk-0.raw\n\
+             net0: e1000e=BC:24:11:00:00:01,bridge=vmbr0\nnet1: e1000=BC:24:11:00:00:02,bridge=vmbr0\n"
+        );
+        read_description("100.conf", config.as_bytes()).unwrap().differences
+    }
+
+    #[test]
+    fn the_differences_name_the_bus_and_the_model_that_the_caller_has_chosen() {
+        let mut windows = differences("win10");
+        restate_bus(&mut windows, DiskBus::Virtio);
+        restate_model(&mut windows, NicModel::Virtio);
+        let text = windows.join("\n");
+        assert!(text.contains("the bus of `scsi0` becomes virtio-blk"), "{text}");
+        assert!(text.contains("from `e1000e` to `virtio`") && !text.contains("SATA"), "{text}");
+
+        let mut linux = differences("l26");
+        restate_bus(&mut linux, DiskBus::Sata);
+        restate_model(&mut linux, NicModel::E1000);
+        let text = linux.join("\n");
+        assert!(
+            text.contains("the bus of `scsi0` becomes SATA") && !text.contains("vda"),
+            "{text}"
+        );
+        assert!(text.contains("from `e1000e` to `e1000`"), "{text}");
+        assert!(!text.contains("from `e1000` to"), "{text}");
     }
 }

@@ -20,6 +20,7 @@ use bellwether_input::has_extension;
 use bellwether_proto::v1;
 
 pub use self::disks::{Changes, RunningDisk, SourceDisks, warm_update};
+pub use self::kvm::{restate_bus, restate_model};
 use crate::Error;
 
 /// The size of the largest description.
