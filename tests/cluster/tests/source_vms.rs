@@ -87,7 +87,9 @@ async fn a_vm_is_copied_or_uploaded_with_its_settings() -> Result<()> {
 
     proxmox_vm(&directory, "net0: virtio=BC:24:11:00:00:01,bridge=vmbr0\n")?;
     site.refused(&format!("{import} --dry-run"), "--map-network vmbr0=network").await?;
-    site.refused(&format!("{import} --map-network vmbr0=bridge:gone7"), "gone7").await?;
+    let answer =
+        site.refused(&format!("{import} --map-network vmbr0=bridge:gone7"), "gone7").await?;
+    ensure!(!answer.err.contains(": VM "), "the VM is named twice: {answer:?}");
     proxmox_vm(&directory, "virtio2: local:100/vm-100-disk-2.raw\n")?;
     site.refused(&import, "vm-100-disk-2.raw").await?;
     proxmox_vm(&directory, "")?;

@@ -254,7 +254,9 @@ impl Plan {
         let mut without_nics = vm.spec.clone();
         without_nics.nics.clear();
         if let Err(error) = inspect(controller, &vm.spec, Some(&without_nics)).await {
-            self.reply.blockers.push(error.message().into());
+            // The clients put the VM's name before each blocker.
+            let label = format!("VM {}: ", vm.spec.name);
+            self.reply.blockers.push(error.message().replace(&label, ""));
         }
         adopt::check(controller, request, findings, self).await;
         // This is only a warning, because zeros and overwritten blocks of a chain take no space here.
