@@ -190,7 +190,8 @@ pub struct CutoverArgs {
     /// List the warm imports, or the selected ones
     #[arg(long, conflicts_with_all = ["test", "convert"], conflicts_with_all = CUTOVER_ONLY)]
     pub list: bool,
-    /// Delete the copies, and remove their dirty bitmaps from the sources that this host runs
+    /// Delete the copies, and remove their dirty bitmaps from the sources that this host runs; cannot be used with
+    /// --dry-run
     #[arg(long, conflicts_with_all = ["list", "test", "convert"], conflicts_with_all = CUTOVER_ONLY)]
     pub discard: bool,
     /// Show how the changes would be found and what blocks each VM, and change nothing
