@@ -2,12 +2,15 @@ import assert from 'node:assert/strict';
 import { test } from 'node:test';
 import type { Task } from '../../src/api/types';
 import { taskOutcome } from '../../src/parts/names';
+import type { Plan } from '../../src/views/vms/import/candidates';
 import {
   bellCommands,
+  cutoverBlockers,
   cutoversOf,
   describeChanges,
   mappingsOf,
   NO_OPTIONS,
+  unusedMappings,
   type WarmImport,
 } from '../../src/views/warm-imports/cutovers';
 
@@ -67,6 +70,38 @@ void test('mappings and the choice of drivers reach the command, quoted', () => 
     [String.raw`bell vm cutover a --no-convert --map-network='VM'\''s Net=office' --map-network='LAN.20=bridge:br0'`],
   );
   for (const wrong of ['office', 'a=', '=b']) assert.throws(() => mappingsOf(wrong), { field: 'networks' });
+});
+
+void test('a network cannot be mapped to two others', () => {
+  assert.throws(() => mappingsOf('vmbr0=office\nvmbr0=dmz'), { field: 'networks', message: /“vmbr0” is mapped twice/ });
+  assert.deepEqual(mappingsOf('vmbr0=office\nvmbr0 = office\nvmbr0.20=dmz'), { vmbr0: 'office', 'vmbr0.20': 'dmz' });
+});
+
+void test('a mapping is unused if no NIC of the whole wave is on its network', () => {
+  const on = (network: string, vlan: number) => ({ plan: { source: { nics: [{ network, vlan }] } } as Plan });
+  const wave = [on('vmbr0', 0), on('LAN', 20)];
+  const networks = mappingsOf('VMBR0=a\nlan=a\nlan.20=a\nlan.30=a\nvmbr9=a');
+  assert.deepEqual(unusedMappings(networks, wave), ['lan.30', 'vmbr9']);
+  assert.deepEqual(unusedMappings(networks, [...wave, {}]), []);
+});
+
+void test("the blocker for an unmapped NIC names the dialog's field", () => {
+  const blockers = [
+    'NIC net1 is on `vmbr2`, which is no network here; add `--map-network vmbr2=NETWORK`',
+    "NIC 2 is in VLAN 10, which network dmz does not carry; map that VLAN with `--map-network 'VM'\\''s Net.10'=NETWORK`",
+    'it runs; shut it down',
+  ];
+  assert.deepEqual(cutoverBlockers({ plan: { blockers } as Plan }), [
+    {
+      message: 'NIC net1 is on `vmbr2`, which is no network here',
+      remedy: 'Go back, and add “vmbr2=NETWORK” to “Changed network mappings”.',
+    },
+    {
+      message: 'NIC 2 is in VLAN 10, which network dmz does not carry',
+      remedy: "Go back, and add “VM's Net.10=NETWORK” to “Changed network mappings”.",
+    },
+    { message: 'it runs; shut it down' },
+  ]);
 });
 
 void test('a comparison says why it is needed', () => {

@@ -1,11 +1,21 @@
 import { useState } from 'preact/hooks';
 import { count, plural, quoted } from '../../format';
-import { Badge, FormDialog, Table, type Column } from '../../ui';
+import { Badge, FormDialog, Notice, Table, type Column } from '../../ui';
 import { someOf } from '../vms/bulk';
 import { downtimeOf, planBlockers } from '../vms/import/candidates';
 import { Findings } from '../vms/import/findings';
 import { OffQuestion } from '../vms/import/off-question';
-import { describeChanges, nameOf, needsBell, subject, type Cutover, type Options, type WarmImport } from './cutovers';
+import {
+  cutoverBlockers,
+  describeChanges,
+  nameOf,
+  needsBell,
+  subject,
+  unusedMappings,
+  type Cutover,
+  type Options,
+  type WarmImport,
+} from './cutovers';
 import { startCutovers } from './requests';
 
 const PAGE_ROWS = 20;
@@ -33,6 +43,7 @@ export function CutoverReview({ imports, options, cutovers, onBack }: Props) {
   const blocked = cutovers.filter((it) => !isReady(it));
   const unproven = ready.filter((it) => it.plan?.may_run_unnoticed);
   const uploaded = imports.filter((it) => needsBell(it, options.directories));
+  const unused = unusedMappings(options.networks, cutovers);
   return (
     <FormDialog
       wide
@@ -48,6 +59,14 @@ export function CutoverReview({ imports, options, cutovers, onBack }: Props) {
         {uploaded.length > 0 && ` Left to bell: ${someOf(uploaded.map(nameOf))}.`}
         {ready.length > 1 && ' Keep this tab open until all cutovers have begun. Each task will show its notes.'}
       </p>
+      {unused.length > 0 && (
+        <Notice tone="warn">
+          {unused.map((it) => (
+            <p key={it}>A mapping names “{it}”, but no NIC is on it.</p>
+          ))}
+          {uploaded.length > 0 && <p>The VMs that are left to bell were not checked.</p>}
+        </Notice>
+      )}
       <OffQuestion names={namesOf(unproven)} value={areOff} onChange={setAreOff} />
       <Table
         label="Cutovers"
@@ -56,7 +75,7 @@ export function CutoverReview({ imports, options, cutovers, onBack }: Props) {
         rowKey={(it) => it.copy.task}
         size={PAGE_ROWS}
         columns={COLUMNS}
-        below={(it) => <Findings plan={it.plan} blockers={planBlockers(it)} isOpen={false} />}
+        below={(it) => <Findings plan={it.plan} blockers={cutoverBlockers(it)} isOpen={false} />}
       />
     </FormDialog>
   );

@@ -12,6 +12,7 @@ import { CutoverReview } from './cutover-review';
 import {
   bellCommands,
   cutoversOf,
+  MAPPINGS_LABEL,
   mappingsOf,
   needsBell,
   NO_OPTIONS,
@@ -92,14 +93,14 @@ function SourceStep({ imports, initial, onNext }: Props) {
         {...bind('compare')}
       />
       <TextArea
-        label="Changed network mappings"
+        label={MAPPINGS_LABEL}
         rows={2}
-        hint="FROM=TO, one on each line. They add to those of each import, or replace them."
+        hint="FROM=TO, one on each line, such as vmbr0=office. TO is a network or bridge:NAME. They add to those of each import, or replace them."
         {...bind('networks')}
       />
       <SelectField
         label="Virtio drivers"
-        hint="A node needs the package virt-v2v."
+        hint="A node needs the packages virt-v2v, nbdkit and guestfish."
         options={DRIVERS}
         {...bind('drivers')}
       />

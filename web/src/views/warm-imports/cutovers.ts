@@ -2,7 +2,7 @@
 
 import type { Schema } from '../../api/types';
 import { bytes, lines, plural } from '../../format';
-import type { Planned } from '../vms/import/candidates';
+import { planBlockers, type Blocker, type Planned } from '../vms/import/candidates';
 import { checkDirectories, checkFiles, refuse } from '../vms/import/source';
 
 export type WarmImport = Schema<'WarmImport'>;
@@ -32,6 +32,8 @@ export const NO_OPTIONS: Options = {
   start: false,
 };
 
+export const MAPPINGS_LABEL = 'Changed network mappings';
+
 export function nameOf({ name }: WarmImport): string {
   return name;
 }
@@ -42,14 +44,41 @@ export function subject(imports: WarmImport[]): string {
 
 /** Reads lines of `FROM=TO`. Throws an error that names its field. */
 export function mappingsOf(text: string): Record<string, string> {
-  const pairs: [string, string][] = [];
+  const mappings = new Map<string, string>();
   for (const line of lines(text)) {
     const at = line.lastIndexOf('=');
     const [from, to] = [line.slice(0, Math.max(at, 0)).trim(), line.slice(at + 1).trim()];
     if (!from || !to) refuse('networks', `“${line}” is no mapping.`, 'Write it as FROM=TO.');
-    pairs.push([from, to]);
+    if (mappings.has(from) && mappings.get(from) !== to) {
+      refuse('networks', `“${from}” is mapped twice.`, 'Keep one, or tell its VLANs apart as NAME.VLAN.');
+    }
+    mappings.set(from, to);
   }
-  return Object.fromEntries(pairs);
+  return Object.fromEntries(mappings);
+}
+
+/** The mapped networks that no NIC of these VMs is on. */
+export function unusedMappings(networks: Options['networks'], cutovers: Planned[]): string[] {
+  const used = new Set<string>();
+  for (const { plan } of cutovers) {
+    // A VM without a plan may be on any network.
+    if (!plan?.source) return [];
+    for (const { network, vlan } of plan.source.nics) {
+      used.add(network.toLowerCase());
+      used.add(`${network.toLowerCase()}.${vlan}`);
+    }
+  }
+  return Object.keys(networks).filter((it) => !used.has(it.toLowerCase()));
+}
+
+/** Its blockers, with the dialog's field in place of `--map-network`. */
+export function cutoverBlockers(cutover: Planned): Blocker[] {
+  return planBlockers(cutover).map((blocker) => {
+    const [, message, word] = /^(.*); [^;`]*`--map-network (.*)=NETWORK`$/.exec(blocker.message) ?? [];
+    if (!message || !word) return blocker;
+    const from = word.replace(/^'(.*)'$/, '$1').replaceAll("'\\''", "'");
+    return { message, remedy: `Go back, and add “${from}=NETWORK” to “${MAPPINGS_LABEL}”.` };
+  });
 }
 
 /** Whether only `bell` can read its source. */

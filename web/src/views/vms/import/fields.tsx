@@ -30,7 +30,7 @@ export function ConvertField(bound: Bound<boolean>) {
   return (
     <Checkbox
       label="Install virtio drivers"
-      hint="For a guest that lacks them. A node needs the package virt-v2v."
+      hint="For a guest that lacks them. A node needs the packages virt-v2v, nbdkit and guestfish."
       {...bound}
     />
   );
