@@ -55,6 +55,9 @@ export function nodeActions(node: Node): (MenuItem | false)[] {
 function Drain({ node }: { node: Node }) {
   const forecast = useForecast({ drain: [node.name] });
   const ceph = useQuery(() => ok(api.GET('/ceph')), [], { live: false }).data;
+  const storages = useQuery(() => ok(api.GET('/storages')), [], { live: false }).data?.storages;
+  const hasCeph = !!ceph && ceph.health !== 'off';
+  const servesLun = !!storages?.some((it) => it.lun?.server === node.name);
   const [force, setForce] = useState(false);
   const drain = async () => {
     const { warnings } = await ok(api.POST('/nodes/{node}/drain', { ...about(node), body: { force } }));
@@ -71,9 +74,9 @@ function Drain({ node }: { node: Node }) {
     >
       <p class="muted">Its VMs migrate away, and it gets no new ones until you resume it. This is what would happen:</p>
       <Loaded query={forecast}>{(data) => <ForecastView forecast={data} />}</Loaded>
-      {ceph && ceph.health !== 'off' && (
+      {(hasCeph || servesLun) && (
         <Checkbox
-          label="Even if Ceph cannot do without this host"
+          label={`Even if ${servesLun ? 'a storage' : 'Ceph'} cannot do without this host`}
           hint="Do not switch the host off then."
           field="force"
           value={force}

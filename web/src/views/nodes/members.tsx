@@ -10,6 +10,10 @@ export function AddHost() {
   const storage = useQuery(() => ok(api.GET('/cluster')), [], { live: false }).data?.storage;
   const health = useQuery(() => ok(api.GET('/ceph')), [], { live: false }).data?.health;
   const hasCeph = !!health && health !== 'off';
+  const listed = useQuery(() => ok(api.GET('/storages', { params: { query: { name: 'default' } } })), [], {
+    live: false,
+  });
+  const isOnLun = !!listed.data?.storages[0]?.lun;
   const create = async () => {
     const { token, host_token } = await ok(api.POST('/join-tokens', { body: { role, ttl_s: 3600 } }));
     const command = `bell join ${host_token || token}${hasCeph ? ' --ceph-disk DEVICE' : ''}`;
@@ -24,7 +28,8 @@ export function AddHost() {
     <FormDialog title="Add a host" action="Create token" onSubmit={create}>
       <p>
         First install the packages on the new host
-        {!hasCeph && storage && `, and mount the shared storage at ${storage}`}.
+        {isOnLun && ', and connect it to the SAN'}
+        {!hasCeph && !isOnLun && storage && `, and mount the shared storage at ${storage}`}.
       </p>
       <SelectField
         label="Role"
