@@ -156,6 +156,7 @@ export const PLACES: Record<string, string | null> = {
   'storage ceph replace-disk': 'Storage › Ceph › Replace or remove',
   'storage ceph status': 'Storage › Ceph',
   'storage list': 'Storage',
+  'storage luns': 'Storage › SAN LUNs',
 
   'task cancel': 'Tasks › {the task} › Cancel task',
   'task list': 'Tasks',

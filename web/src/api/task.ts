@@ -25,6 +25,8 @@ export interface LongRequest {
   method?: 'POST' | 'DELETE';
   route: string;
   body?: object;
+  /** The work always outlives its request, so the operation has no field `keep_running`. */
+  isLasting?: boolean;
 }
 
 /** Work ends with this error if it was cancelled, by its task or by its signal. */
@@ -64,15 +66,16 @@ export function cancelTask(id: number): Promise<Schema<'CancelTaskReply'>> {
 
 /** Begins work that outlives this tab and the leader, and resolves with its result. See `recoverResult`. */
 export async function runTask<T extends Progress>(
-  { method = 'POST', route, body }: LongRequest,
+  { method = 'POST', route, body, isLasting }: LongRequest,
   signal: AbortSignal,
   report: Report,
 ): Promise<T | undefined> {
   const path = method === 'POST' ? route : `${route}${route.includes('?') ? '&' : '?'}keep_running=true`;
+  const sent = isLasting ? body : { ...body, keep_running: true };
   let task = 0;
   let last: T | undefined;
   try {
-    for await (last of stream<T>(method, path, { body: { ...body, keep_running: true }, signal })) {
+    for await (last of stream<T>(method, path, { body: sent, signal })) {
       task ||= last.task ?? 0;
       report(last);
     }

@@ -19,6 +19,7 @@ const PERMISSIONS: Record<string, Permission[]> = {
   export: ['vm.export'],
   reboot: ['vm.power'],
   validate: ['node.maintain'],
+  'add-lun': ['cluster.manage'],
   'remove-ceph-disk': ['cluster.manage'],
   backup: ['backup.run'],
   verify: ['backup.run'],

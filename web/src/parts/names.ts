@@ -30,6 +30,7 @@ export const OPERATIONS: Record<string, string> = {
   'move-disk': 'Move disks',
   protect: 'Make a standby',
   'move-storage': 'Move the default storage',
+  'add-lun': 'Add a LUN',
   'add-ceph-disk': 'Add a disk to Ceph',
   'remove-ceph-disk': 'Remove a disk from Ceph',
   reboot: 'Reboot or reset a VM',

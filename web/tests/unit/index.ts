@@ -4,6 +4,7 @@ import './coverage.test';
 import './cutover.test';
 import './error.test';
 import './import.test';
+import './lun.test';
 import './manual.test';
 import './places.test';
 import './search.test';

@@ -34,6 +34,12 @@ function scripted(name: string, script: Reply[], run: () => Promise<void>): void
   void test(name, () => (replies.push(...script), run()));
 }
 
+scripted('work that always lasts is not asked to keep running', [new Response('event: end\n\n')], async () => {
+  const request = { route: '/luns', body: { wwid: '3600' }, isLasting: true };
+  await runWork('Add', (signal, report) => runTask(request, signal, report));
+  assert.deepEqual(requests, [{ line: 'POST /luns', body: '{"wwid":"3600"}' }]);
+});
+
 scripted(
   'a broken stream is followed to the result of its task',
   [

@@ -14,7 +14,8 @@ const VIEW_WORDS: Record<string, string> = {
   '': 'dashboard datacenter summary health',
   vms: 'vm guest inventory clustered role',
   nodes: 'host esxi server hypervisor controller vcenter quorum witness qdevice corosync',
-  storages: 'datastore cluster shared volume csv lun nfs ceph vsan spaces direct s2d disk vhdx vmdk',
+  storages:
+    'datastore cluster shared volume csv san lun iscsi fibre channel multipath nfs ceph vsan spaces direct s2d disk vhdx vmdk',
   images: 'template iso content library',
   networks: 'virtual switch vswitch port group bridge sdn zone vlan firewall',
   backups: 'vzdump pbs restore',

@@ -30,6 +30,8 @@ import { Ceph } from './ceph';
 import { CreateDisk, Disks } from './disks';
 import { DiskKeys, encryptionDefault } from './encryption';
 import { Exports } from './exports';
+import { lunTrouble } from './lun-state';
+import { Luns, LunServer } from './luns';
 
 type Storage = Schema<'Storage'>;
 
@@ -77,6 +79,7 @@ export default function Storages() {
         </Card>
       )}
       {can('cluster.view') && <Ceph />}
+      {can('cluster.view') && <Luns edits={edits} edited={edited} />}
       {canAnywhere('vm.export') && <Exports />}
       <Disks />
     </Page>
@@ -99,6 +102,7 @@ function List({ storages, edited }: { storages: Storage[]; edited: () => void })
           ),
         },
         { title: 'Status', cell: (it) => <Health storage={it} /> },
+        storages.some((it) => it.lun) && { title: 'Served by', cell: (it) => it.lun?.server },
         { title: 'Used', cell: (it) => it.total_bytes > 0 && <Space storage={it} /> },
         { title: 'Full in', kind: 'number', cell: fullIn, sort: (it) => it.full_in_s ?? Number.MAX_SAFE_INTEGER },
         { title: 'Provisioned', kind: 'number', cell: (it) => bytes(it.provisioned_bytes) },
@@ -113,10 +117,14 @@ function List({ storages, edited }: { storages: Storage[]; edited: () => void })
   );
 }
 
-function Health({ storage: { checks, low_on_space } }: { storage: Storage }) {
+function Health({ storage: { checks, low_on_space, lun } }: { storage: Storage }) {
+  const trouble = lun && lunTrouble(lun);
+  // Every check fails while the LUN is not served.
+  if (trouble && lun.condition !== 'served') return <Badge tone={trouble.tone}>{trouble.text}</Badge>;
   const failed = checks.filter((it) => it.problem).length;
   if (failed > 0) return <Badge tone="error">Fails on {plural(failed, 'node')}</Badge>;
   if (low_on_space) return <Badge tone="warn">Low on space</Badge>;
+  if (trouble) return <Badge tone={trouble.tone}>{trouble.text}</Badge>;
   return checks.length > 0 ? <Badge tone="ok">Healthy</Badge> : <Badge>No node is online</Badge>;
 }
 
@@ -141,14 +149,17 @@ function growth({ growth_bytes_per_day: perDay }: Storage): string {
   return perDay > 0 ? `Grows by ${bytes(perDay)} a day` : 'Its used space does not grow';
 }
 
-function removal({ name, path: directory }: Storage, edited: () => void) {
+function removal({ name, path: directory, lun }: Storage, edited: () => void) {
+  const effect = lun
+    ? `All nodes unmount LUN ${lun.wwid}, and it stays reserved for this cluster. Adding it again brings its files back.`
+    : `The cluster stops using ${directory}. No file is deleted.`;
   return (
     can('storage.manage') &&
     name !== 'default' &&
     confirmItem({
       action: 'Remove',
       subject: `storage ${name}`,
-      consequence: `The cluster stops using ${directory}. No file is deleted. A storage that holds managed disks or images cannot be removed.`,
+      consequence: `${effect} A storage that holds managed disks or images cannot be removed.`,
       run: () =>
         api
           .DELETE('/storages/{name}', { params: { path: { name } } })
@@ -195,6 +206,7 @@ function Detail({ storage, edited }: { storage: Storage; edited: () => void }) {
           Disks take space only as they are written
         </Stat>
       </div>
+      {storage.lun && <LunServer lun={storage.lun} />}
       <Card title="Checks" description="Each online node tests that it sees this storage.">
         <Table
           label="Checks"
@@ -229,7 +241,7 @@ export function AddStorage({ edited }: { edited: () => void }) {
         required
         pattern="/.*"
         placeholder="/mnt/fast"
-        hint="A shared directory that is mounted at this path on every node. Each node checks it first."
+        hint="A shared directory that is mounted at this path on every node. Each node checks it first. For a LUN, use Storage › SAN LUNs."
         {...bind('path')}
       />
     </FormDialog>
