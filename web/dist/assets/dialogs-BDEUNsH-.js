@@ -1,0 +1,1 @@
+export{n as CreateNetwork}from"./dialogs-B5P6X4uK.js";

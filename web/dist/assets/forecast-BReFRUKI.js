@@ -1,0 +1,1 @@
+export{n as WhatIf}from"./forecast-CpCAv_m7.js";

@@ -1,0 +1,1 @@
+export{t as AddGrant}from"./grants-C5ww3N5z.js";

@@ -1,1 +1,0 @@
-export{t as AddGrant}from"./grants-CMasCM6U.js";

@@ -1,1 +1,0 @@
-export{t as AddRepository}from"./repositories-CmLn9F1M.js";

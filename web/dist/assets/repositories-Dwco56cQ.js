@@ -1,0 +1,1 @@
+export{t as AddRepository}from"./repositories-Bj1XZc6C.js";

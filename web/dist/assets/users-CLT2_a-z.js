@@ -1,1 +1,0 @@
-export{t as CreateUser}from"./users-DH2ehF35.js";

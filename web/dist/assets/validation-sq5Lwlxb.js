@@ -1,1 +1,0 @@
-export{n as Validation}from"./validation-D6Bozk75.js";
