@@ -13,6 +13,7 @@ mod explore;
 mod faults;
 pub mod fencing;
 mod ids;
+pub mod lun;
 mod marks;
 mod model;
 mod set;

@@ -8,7 +8,7 @@ use bellwether_model::fencing::{
 };
 use bellwether_model::sites::{Findings, RECOVERS};
 
-fn finds(findings: &Findings) -> (Option<&'static str>, Vec<&'static str>) {
+pub fn finds(findings: &Findings) -> (Option<&'static str>, Vec<&'static str>) {
     println!("{findings}");
     (findings.broken, findings.outcomes.iter().copied().collect())
 }

@@ -2,6 +2,7 @@
 
 mod fencing;
 mod flaws;
+mod lun;
 mod sites;
 mod standard;
 mod standby;
