@@ -21,6 +21,7 @@ mod forecast;
 mod ha;
 mod hardware;
 mod incidents;
+mod luns;
 mod maintain;
 mod managed_ceph;
 pub mod model;
