@@ -108,15 +108,18 @@ pub async fn found(world: &Shared, wait: bool) {
     let id = ClusterId::from_uuid(world.shared_rng.borrow_mut().uuid());
     let first =
         Member { id: 1, name: "n1".into(), address: "127.0.0.1".into(), ports: Ports::default() };
-    insist(world, Change::InitCluster { id, name: "sim".into(), storage: "/s".into(), first })
+    // A LUN is added to a running cluster, and the default storage then moves to it.
+    let has_lun = world.lun.borrow().is_some();
+    let storage = if has_lun { "/local" } else { "/s" };
+    insist(world, Change::InitCluster { id, name: "sim".into(), storage: storage.into(), first })
         .await;
     for node in 1..=world.cluster.nodes {
         join(world, MemberRole::Agent, node).await;
     }
     // The simulated Raft knows all controllers from the start. Add them to the replicated state only in runs that need
-    // them there: those that test upgrades, CA rotation or readiness.
+    // them there: those that test upgrades, CA rotation, readiness or a LUN.
     let is_listed = world.identities.borrow().is_some() || world.readiness.borrow().is_some();
-    if !world.cluster.installs.is_empty() || is_listed {
+    if !world.cluster.installs.is_empty() || is_listed || has_lun {
         for id in 2..=world.cluster.controllers {
             join(world, MemberRole::Controller, id).await;
         }
@@ -133,6 +136,9 @@ pub async fn found(world: &Shared, wait: bool) {
     }
     if wait {
         settle_nodes(world).await;
+    }
+    if has_lun {
+        crate::lun::add(world).await;
     }
     for setup in &world.cluster.vms {
         create(world, setup).await;

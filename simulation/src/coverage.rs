@@ -250,6 +250,7 @@ pub const EXPECTED: &[(&str, &[&str])] = &[
     (crate::rotation::GROUP, crate::rotation::CASES),
     (crate::incidents::GROUP, crate::incidents::CASES),
     (crate::work::GROUP, crate::work::CASES),
+    (crate::lun::GROUP, crate::lun::CASES),
 ];
 
 impl Coverage {

@@ -51,6 +51,7 @@ mod fencer;
 mod incidents;
 mod kernel;
 mod linear;
+pub mod lun;
 mod maintain;
 mod narrate;
 mod net;

@@ -343,6 +343,7 @@ pub(crate) fn why_not_converged(world: &Shared) -> Option<String> {
         .or_else(|| crate::shutdown::why_not_converged(state))
         .or_else(|| crate::rotation::why_not_converged(world, state))
         .or_else(|| crate::work::why_not_converged(world, state))
+        .or_else(|| crate::lun::why_not_converged(world, state))
         .or_else(|| crate::standby::why_not_converged(state))
         .or_else(|| crate::incidents::why_not_converged(state))
         .or_else(|| leftovers(world, &oracle))

@@ -7,7 +7,7 @@ use std::time::Instant;
 use crate::coverage::Coverage;
 use crate::run::{Run, RunResult, run};
 use crate::scenario::{Scenario, Timed};
-use crate::{rotation, sites, work};
+use crate::{lun, rotation, sites, work};
 
 /// How many runs a minimisation may take.
 const MINIMISE_RUNS_MAX: u32 = 400;
@@ -19,14 +19,17 @@ pub fn run_caught(scenario: &Scenario) -> Run {
     caught("panic", || run(scenario))
 }
 
-/// Runs the seed's second scenario: two sites, long-running work, or a CA rotation. Returns that scenario's name and
-/// its result, or `None` if the seed has no second scenario.
+/// Runs the seed's second scenario: two sites, long-running work, a LUN, or a CA rotation. Returns that scenario's
+/// name and its result, or `None` if the seed has no second scenario.
 pub fn run_second_caught(seed: u64) -> Option<(&'static str, Run)> {
     if sites::takes_part(seed) {
         return Some(("two sites", caught("sites: panic", || sites::run(seed))));
     }
     if work::takes_part(seed) {
         return Some(("long work", caught("work: panic", || work::run(seed))));
+    }
+    if lun::takes_part(seed) {
+        return Some(("a LUN", caught("lun: panic", || lun::run_random(seed))));
     }
     let run = || caught("rotation: panic", || rotation::run(seed));
     rotation::takes_part(seed).then(|| ("CA rotation", run()))

@@ -121,6 +121,8 @@ struct State {
     rng: Rng,
     server: Server,
     cut: BTreeSet<HostId>,
+    /// Whether the server is away. All operations wait, and no host's lease runs out because of that.
+    is_stalled: bool,
     queues: BTreeMap<HostId, VecDeque<Waiting>>,
     busy_until: BTreeMap<HostId, Nanos>,
 }
@@ -160,6 +162,7 @@ impl Storage {
             rng: Rng::of(seed, "storage"),
             server,
             cut: BTreeSet::new(),
+            is_stalled: false,
             queues: BTreeMap::new(),
             busy_until: BTreeMap::new(),
         };
@@ -196,6 +199,24 @@ impl Storage {
     pub fn heal(&self, host: HostId) {
         self.state.borrow_mut().cut.remove(&host);
         self.speak(host);
+    }
+
+    pub fn is_cut(&self, host: HostId) -> bool {
+        self.state.borrow().cut.contains(&host)
+    }
+
+    pub fn set_stalled(&self, is_stalled: bool) {
+        let was_stalled = std::mem::replace(&mut self.state.borrow_mut().is_stalled, is_stalled);
+        if was_stalled && !is_stalled {
+            let hosts = Vec::from_iter(self.state.borrow().queues.keys().copied());
+            for host in hosts {
+                self.pump(host);
+            }
+        }
+    }
+
+    pub fn is_stalled(&self) -> bool {
+        self.state.borrow().is_stalled
     }
 
     /// Stops the host from renewing its storage lease.
@@ -296,7 +317,7 @@ impl Storage {
     }
 
     fn arrive(&self, host: HostId) {
-        if self.is_mute(host) {
+        if self.is_mute(host) || self.is_stalled() {
             return;
         }
         let mut state = self.state.borrow_mut();

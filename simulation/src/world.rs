@@ -120,6 +120,8 @@ pub struct World {
     pub identities: RefCell<Option<crate::rotation::Identities>>,
     /// The model of managed Ceph, in a run that has it.
     pub(crate) ceph: RefCell<Option<crate::ceph::Model>>,
+    /// The LUN that holds the default storage, in a run that has one.
+    pub(crate) lun: RefCell<Option<crate::lun::Model>>,
     /// The missing disks and the reported readiness, in a run that tests readiness.
     pub(crate) readiness: RefCell<Option<crate::readiness::Readiness>>,
     /// The state of the long-running work, in a run that has some.
@@ -173,6 +175,7 @@ impl World {
             identities: RefCell::default(),
             readiness: RefCell::default(),
             ceph: RefCell::default(),
+            lun: RefCell::default(),
             works: RefCell::default(),
             trigger: RefCell::default(),
             seed,

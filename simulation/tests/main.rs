@@ -4,6 +4,7 @@ mod balance;
 mod crashes;
 mod direct;
 mod golden;
+mod lun;
 mod ownership;
 mod readiness;
 mod recovery;

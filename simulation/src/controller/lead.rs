@@ -71,6 +71,7 @@ pub async fn run(this: This) {
                 );
                 crate::readiness::start(&this.world, &leader.leadership, this.process);
                 crate::ceph::start(&this.world, &leader.leadership, this.process);
+                crate::lun::start(&this.world, &leader.leadership, this.id, this.process);
                 crate::work::start(&this.world, &leader.leadership);
                 crate::sites::begin(&this.world, &leader.leadership).await;
                 leader.lead().await;

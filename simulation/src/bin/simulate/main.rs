@@ -12,7 +12,7 @@ use anyhow::{Context, Result, bail};
 use bellwether_simulation::search::{
     Report, Set, minimise, run_caught, run_second_caught, run_set,
 };
-use bellwether_simulation::{Run, RunResult, Scenario, recovery, rotation, sites, work};
+use bellwether_simulation::{Run, RunResult, Scenario, lun, recovery, rotation, sites, work};
 use serde_json::json;
 
 /// A run of at least this many seeds fails unless it reaches every expected case of the coverage table.
@@ -241,7 +241,7 @@ fn many(options: &Options) -> Result<bool> {
     }
     match report.failures.first() {
         Some((seed, what))
-            if [sites::GROUP, rotation::GROUP, work::GROUP]
+            if [sites::GROUP, rotation::GROUP, work::GROUP, lun::GROUP]
                 .iter()
                 .any(|it| what.starts_with(it)) =>
         {
