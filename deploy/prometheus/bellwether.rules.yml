@@ -156,6 +156,20 @@ groups:
         annotations:
           summary: "Ceph has a problem, or would not survive the failure of a host"
           description: "See `bell storage ceph status`."
+      - alert: BellwetherLunUnavailable
+        expr: min by (cluster, storage) (bellwether_lun_available) == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "No node serves the LUN of storage {{ $labels.storage }}"
+          description: "VMs on it are stalled. See `bell storage show {{ $labels.storage }}`."
+      - alert: BellwetherLunPathDown
+        expr: max by (cluster, storage, node) (bellwether_lun_paths - bellwether_lun_paths_up) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A path from {{ $labels.node }} to the LUN of storage {{ $labels.storage }} is down"
+          description: "See `bell storage show {{ $labels.storage }}`."
       - alert: BellwetherBackupFailed
         expr: max by (cluster, vm) (bellwether_vm_backup_failed) == 1
         labels: {severity: warning}

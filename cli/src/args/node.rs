@@ -43,7 +43,7 @@ pub enum NodeCommand {
     Drain {
         #[command(flatten)]
         name: NodeName,
-        /// Drain it even if managed Ceph cannot do without its host; do not switch the host off then
+        /// Drain it even if managed Ceph or a LUN cannot do without its host; do not switch the host off then
         #[arg(long)]
         force: bool,
     },

@@ -34,6 +34,7 @@ pub fn forecast(reply: &v1::Forecast) -> String {
     if !reply.without_standby.is_empty() {
         parts.push(with_reasons("Would have no standby:", &Vec::from_iter(&reply.without_standby)));
     }
+    parts.extend(reply.storage_notes.iter().map(|it| super::escape(it)));
     parts.push(capacity(&reply.nodes));
     parts.join("\n\n")
 }

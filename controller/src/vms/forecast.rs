@@ -51,6 +51,11 @@ pub async fn what_if(
         let mut state = State::clone(&state);
         let survey = &controller.part::<readiness::Readiness>().survey;
         survey.lock().note_full_storages(&mut state, &scenario, &full);
+        let (nodes, are_lost) = match &scenario {
+            Scenario::NodesDown(nodes) => (nodes.clone(), true),
+            Scenario::Drain(nodes) => (nodes.clone(), false),
+            _ => Default::default(),
+        };
         let predicted = match scenario {
             Scenario::NodesDown(lost) if quorum.is_some_and(|it| !it.is_kept()) => {
                 without_quorum(&state, &lost)
@@ -60,11 +65,48 @@ pub async fn what_if(
                 forecast(&state, &timing, &pace, scenario, now)
             }
         };
-        to_message(&state, predicted, quorum)
+        let mut message = to_message(&state, predicted, quorum);
+        note_luns(&state, &nodes, are_lost, &mut message);
+        message
     };
     tokio::task::spawn_blocking(work)
         .await
         .map_err(|error| Error::internal(format!("compute the forecast: {error}")))
+}
+
+/// Adds what happens to the LUNs that `nodes` serve, if those are lost or else drained.
+fn note_luns(state: &State, nodes: &BTreeSet<NodeId>, are_lost: bool, forecast: &mut v1::Forecast) {
+    let has_quorum = forecast.quorum.is_none_or(|it| it.kept);
+    for (lun, has_successor) in state.luns_without(nodes) {
+        let (name, vms) = (state.lun_name(lun), state.vms_running_on_lun(lun));
+        if has_successor && has_quorum {
+            let note = format!(
+                "Another node would serve {name}. Running VMs that stall until then: {vms}."
+            );
+            forecast.storage_notes.push(note);
+        } else if !are_lost {
+            let note = format!(
+                "No other node can serve {name}, so its server would stay. Do not switch that host off."
+            );
+            forecast.storage_notes.push(note);
+        } else {
+            let note = format!(
+                "No node would serve {name}. Running VMs that stall until its server returns: {vms}."
+            );
+            forecast.storage_notes.push(note);
+            let users = BTreeSet::from_iter(
+                state.vms.values().filter(|vm| state.uses_lun(vm, lun)).map(|vm| &vm.spec.name),
+            );
+            for moved in forecast.moves.extract_if(.., |it| users.contains(&it.vm)) {
+                let reason = format!("no node would serve {name}");
+                forecast.stuck.push(v1::ForecastStuck {
+                    vm: moved.vm,
+                    reason,
+                    ..Default::default()
+                });
+            }
+        }
+    }
 }
 
 /// How long it would take until there is a fence proof for each lost node that runs VMs with the `lease` arbiter.

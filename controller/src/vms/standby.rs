@@ -59,6 +59,7 @@ pub fn why_blocked(controller: &Controller, state: &State, vm: &Vm) -> Option<St
     readiness::obstacle(state, vm, runner, host, controller.clock.now_ms())
         .or_else(|| readiness::disk_failure(vm))
         .or_else(on_ceph)
+        .or_else(|| state.check_luns_survive(vm, runner.node).err().map(|risk| risk.to_string()))
         .or_else(unfiltered)
 }
 

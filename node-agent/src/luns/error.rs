@@ -32,6 +32,8 @@ pub enum LunError {
     NoReservations,
     #[error("the LUN is in use on this host: it is mounted, or has partitions or volumes that are")]
     InUse,
+    #[error("the LUN is still mounted as a storage")]
+    StillStorage,
     #[error("the LUN is a disk of a VM")]
     DiskOfVm,
     #[error("the LUN has less than {} MiB", super::examine::BYTES_MIN >> 20)]
@@ -52,6 +54,8 @@ pub enum LunError {
     Dismissed,
     #[error("the kernel's NFS server has not asked for its clients' records")]
     NoClientTracking,
+    #[error("the grace period could not be ended safely: {0}")]
+    GraceFailed(io::Error),
     #[error("no interface of this host has an address in {0}")]
     NoInterface(String),
     #[error(

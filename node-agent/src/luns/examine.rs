@@ -11,6 +11,7 @@ use bellwether_claim::{Holder, Refusal, StorageLun, knows_reservations};
 use bellwether_proto::v1;
 use bellwether_types::ClusterId;
 use rustix::fs::OFlags;
+use rustix::mount::{FsOpenFlags, fsopen};
 
 use super::devices::HostLun;
 use super::error::{Context, LunError, Result};
@@ -25,16 +26,25 @@ pub const BYTES_MIN: u64 = 512 << 20;
 const PROGRAMS: [(&str, &str); 4] =
     [("ip", "iproute2"), ("nft", "nftables"), ("mkfs.xfs", "xfsprogs"), ("nsenter", "util-linux")];
 
-pub fn check_programs() -> Result<()> {
+/// Checks what a server needs. This also loads its kernel modules, so that a takeover need not.
+pub fn check_host() -> Result<()> {
+    for kind in ["xfs", "nfsd"] {
+        fsopen(kind, FsOpenFlags::FSOPEN_CLOEXEC).at("load the kernel module", kind)?;
+    }
     match PROGRAMS.into_iter().find(|(program, _)| !is_installed(program)) {
         Some((program, package)) => Err(LunError::NotInstalled { program, package }),
         None => Ok(()),
     }
 }
 
-pub fn examine(node: &Node, request: &v1::ExamineLunsRequest) -> Result<v1::ExaminedLuns> {
+/// The LUNs that are `in_use` as storages are not opened, because that could keep their server from starting.
+pub fn examine(
+    node: &Node,
+    request: &v1::ExamineLunsRequest,
+    in_use: &[String],
+) -> Result<v1::ExaminedLuns> {
     if !request.path.is_empty() {
-        check_programs()?;
+        check_host()?;
         network::parent(&request.network, node.address)?;
         check_mount_point(&request.path)?;
     }
@@ -51,7 +61,9 @@ pub fn examine(node: &Node, request: &v1::ExamineLunsRequest) -> Result<v1::Exam
             is_multipath: lun.map.is_some(),
             ..Default::default()
         };
-        if let Err(error) = read(&lun, node.cluster, &request.vm_devices, &mut found) {
+        if in_use.contains(&found.wwid) {
+            found.problem = LunError::StillStorage.to_string();
+        } else if let Err(error) = read(&lun, node.cluster, &request.vm_devices, &mut found) {
             found.problem = error.to_string();
         }
         luns.push(found);

@@ -18,7 +18,7 @@ use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 
 use super::devices::HostLun;
 use super::error::{Context, Result, set};
-use super::examine::check_programs;
+use super::examine::check_host;
 use super::files::ServerDir;
 use super::network::{self, Network};
 use super::probe::{Answer, Prober};
@@ -114,14 +114,14 @@ impl Member {
         )
     }
 
-    /// Runs `step` after each change, and also regularly unless the LUN is gone for good.
+    /// Runs `step` after each change, and also regularly unless the LUN is gone.
     fn repeat(&self, mut step: impl FnMut(&v1::LunSettings, LunTimes) -> bool) {
         loop {
             let seen = self.known.lock().changes;
             let (lun, times) = self.lun();
             let is_settled = step(&lun, times);
             let (mut known, is_same) = (self.known.lock(), |it: &mut Known| it.changes == seen);
-            if lun.is_removed && is_settled {
+            if is_gone(&lun) && is_settled {
                 self.changed.wait_while(&mut known, is_same);
             } else {
                 let pause = Duration::from_millis(times.gate_ms / 2);
@@ -134,7 +134,7 @@ impl Member {
         bellwether_schedule::be_prompt();
         loop {
             let (lun, times) = self.lun();
-            let (Ok(network), false) = (Network::of(&lun.uuid, &lun.wwid), lun.is_removed) else {
+            let (Ok(network), false) = (Network::of(&lun.uuid, &lun.wwid), is_gone(&lun)) else {
                 let mut known = self.known.lock();
                 (known.heard, known.silent_ms) = (None, 0);
                 self.changed.wait_for(&mut known, Duration::from_millis(times.nfs_lease_ms));
@@ -175,7 +175,7 @@ impl Member {
             let device = found.as_ref().ok().map(|it| it.describe(&self.node.name));
             let outcome = outcome
                 .and(found.and_then(|it| it.check_reachable(lun.uses_multipath)))
-                .and_then(|()| check_programs())
+                .and_then(|()| check_host())
                 .and_then(|()| self.ensure_server(lun, times, &mut starts));
             let is_running = self.dir.has_server();
             let status = self.dir.status();
@@ -194,7 +194,7 @@ impl Member {
         times: LunTimes,
         starts: &mut Option<Starts>,
     ) -> Result<()> {
-        if lun.server != self.node.id.0 || lun.is_removed {
+        if lun.server != self.node.id.0 {
             return Ok(());
         }
         let earlier = starts.as_ref().filter(|it| it.epoch == lun.epoch);
@@ -224,10 +224,10 @@ impl Member {
             let is_replaced = |it: &&v1::LunSettings| {
                 (&it.uuid, &it.path, &it.network) != (&lun.uuid, &lun.path, &lun.network)
             };
-            let mut outcome = current.as_ref().filter(is_replaced).map_or(Ok(()), remove_mount);
+            let mut outcome = current.as_ref().filter(is_replaced).map_or(Ok(()), remove_all);
             if outcome.is_ok() {
                 current = Some(lun.clone());
-                outcome = if lun.is_removed { remove_mount(lun) } else { self.ensure_mount(lun) };
+                outcome = if is_gone(lun) { remove_all(lun) } else { self.ensure_mount(lun) };
             }
             let problem = outcome.err().map(|it| it.to_string()).unwrap_or_default();
             let is_mounted = is_mounted(lun).unwrap_or(false);
@@ -243,6 +243,9 @@ impl Member {
     fn ensure_mount(&self, lun: &v1::LunSettings) -> Result<()> {
         let network = Network::of(&lun.uuid, &lun.wwid)?;
         network.ensure_client(self.node.id, &lun.network, self.node.address)?;
+        if lun.is_removed {
+            return remove_mount(lun);
+        }
         let is_answered = {
             let known = self.known.lock();
             known.heard.is_some() && known.silent_ms == 0
@@ -267,6 +270,11 @@ impl Member {
     }
 }
 
+/// A removed LUN is served until the nodes have unmounted it.
+fn is_gone(lun: &v1::LunSettings) -> bool {
+    lun.is_removed && lun.server == 0
+}
+
 fn is_mounted(lun: &v1::LunSettings) -> Result<bool> {
     let source = format!("[{}]:/", Network::of(&lun.uuid, &lun.wwid)?.server());
     let table = bellwether_broker::fs::mount::mount_table().at("read", "the mount table")?;
@@ -281,6 +289,11 @@ fn remove_mount(lun: &v1::LunSettings) -> Result<()> {
     if mounted_at(&lun.path)?.is_none() {
         let _else_it_stays = std::fs::remove_dir(&lun.path);
     }
+    Ok(())
+}
+
+fn remove_all(lun: &v1::LunSettings) -> Result<()> {
+    remove_mount(lun)?;
     Network::of(&lun.uuid, &lun.wwid)?.remove_client()
 }
 

@@ -97,6 +97,12 @@ impl Luns {
         Ok(())
     }
 
+    /// The WWIDs of the LUNs that are storages.
+    fn in_use(&self) -> Vec<String> {
+        let stored = self.stored.lock();
+        stored.luns.iter().filter(|it| !it.is_removed).map(|it| it.wwid.clone()).collect()
+    }
+
     /// Does not block.
     fn report(&self) -> v1::LunReports {
         v1::LunReports {
@@ -125,7 +131,7 @@ fn lasting_part(config: &v1::LunConfig) -> v1::LunConfig {
         (lun.may_format, lun.may_erase) = (false, false);
     }
     for client in &mut lasting.clients {
-        client.lost_boot_id.clear();
+        *client = v1::LunClient { node: client.node, ..Default::default() };
     }
     lasting
 }

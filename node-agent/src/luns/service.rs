@@ -41,10 +41,10 @@ impl HostLuns for LunsService {
         request: Request<v1::ExamineLunsRequest>,
     ) -> Reply<v1::ExaminedLuns> {
         let turn = EXAMINATION.acquire().await.map_err(|it| Status::internal(it.to_string()))?;
-        let node = Arc::clone(&self.0.node);
+        let luns = Arc::clone(&self.0);
         blocking(move || {
             let _turn = turn;
-            examine(&node, request.get_ref())
+            examine(&luns.node, request.get_ref(), &luns.in_use())
         })
         .await
     }

@@ -95,6 +95,10 @@ const AGENT: Package = Package {
             "/usr/lib/systemd/system/bellwether-guests.service",
         ),
         (
+            Source::File("deploy/udev/69-bellwether-lun.rules"),
+            "/usr/lib/udev/rules.d/69-bellwether-lun.rules",
+        ),
+        (
             Source::File("deploy/systemd/bellwether-leave.service"),
             "/usr/lib/systemd/system/bellwether-leave.service",
         ),

@@ -216,6 +216,32 @@ pub fn ceph(controller: &Arc<Controller>) -> Vec<Attention> {
     items.collect()
 }
 
+pub fn luns(controller: &Arc<Controller>) -> Vec<Attention> {
+    let state = controller.state();
+    let mut items = Vec::new();
+    for lun in state.live_luns() {
+        let Some(name) = state.storage_on(lun) else { continue };
+        let mut problems = lun.health.problems.clone();
+        if !lun.health.is_served {
+            problems.insert(0, "no node serves its LUN, so its VMs wait".into());
+        } else if state.successors(lun).is_empty() && state.compute_nodes().count() > 1 {
+            problems.insert(0, "no other node could serve its LUN".into());
+        }
+        if !problems.is_empty() {
+            let level = if lun.health.is_served { Warn } else { Error };
+            let text = format!("Storage {name}: {}.", problems.join("; "));
+            items.push(item(
+                level,
+                "storage",
+                &name,
+                text,
+                format!("See `bell storage show {name}`."),
+            ));
+        }
+    }
+    items
+}
+
 pub fn networks(controller: &Arc<Controller>) -> Vec<Attention> {
     let (state, known) = (controller.state(), controller.inventory.lock());
     let problems = known.networks.iter().filter(|(_, status)| !status.problem.is_empty());

@@ -125,6 +125,7 @@ fn attention(controller: &Arc<Controller>, rights: &Rights) -> Vec<v1::Attention
         (Permission::ClusterView, cluster::nodes),
         (Permission::ClusterView, cluster::storages),
         (Permission::ClusterView, cluster::ceph),
+        (Permission::ClusterView, cluster::luns),
         (Permission::ClusterView, cluster::networks),
         (Permission::ClusterView, cluster::certificates),
         (Permission::BackupView, protection::backups),

@@ -204,11 +204,12 @@ fn config(controller: &Controller, term: u64) -> v1::LunConfig {
         may_erase: formatting.get(&lun.wwid).is_some_and(|it| it.may_erase),
     };
     let client = |node: &Node| {
-        let lost_boot = node.boot_id.filter(|_boot| !node.is_online());
-        v1::LunClient {
-            node: node.id.0,
-            lost_boot_id: lost_boot.map(|it| it.to_string()).unwrap_or_default(),
+        let mut client = v1::LunClient { node: node.id.0, ..Default::default() };
+        if !node.is_online() {
+            client.is_lost = true;
+            client.past_boot_ids = node.past_boots.iter().map(ToString::to_string).collect();
         }
+        client
     };
     v1::LunConfig {
         term,

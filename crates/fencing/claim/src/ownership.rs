@@ -209,8 +209,8 @@ pub fn shut_out(
 /// Gives a new owner to each file below `root` whose last change was one of its owner, unless that owner has locked it.
 /// Returns their number. An NFS server calls this on its own file system after a restart, before it grants new locks.
 ///
-/// A client repeats a change of owner that the last server did not answer. If a runner had used that owner meanwhile,
-/// the repetition would let it back in after it was shut out.
+/// A client repeats a change of owner that the last server did not answer. If a runner took that owner after
+/// the restart, the repetition could let it back in after it was shut out.
 pub fn retire_unused_owners(root: &Path) -> io::Result<usize> {
     let (mut directories, mut retired) = (vec![root.to_owned()], 0);
     while let Some(directory) = directories.pop() {

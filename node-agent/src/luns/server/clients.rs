@@ -7,6 +7,7 @@ use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::net::SocketAddrV6;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::thread::sleep;
 use std::time::Duration;
 
@@ -16,8 +17,10 @@ use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::{Errno, retry_on_intr};
 
+use super::gate::Gate;
 use super::nfsd::Nfsd;
 use super::records::{Record, Records};
+use crate::luns::error::LunError;
 use crate::luns::network::Network;
 
 /// The values of `enum cld_command`.
@@ -45,10 +48,18 @@ pub struct Clients {
     present: PathBuf,
     network: Network,
     export: PathBuf,
+    gate: Arc<Gate>,
+    failure: Mutex<Option<io::Error>>,
 }
 
 impl Clients {
-    pub fn new(records: Records, nfsd: &Nfsd, network: Network, export: &Path) -> Self {
+    pub fn new(
+        records: Records,
+        nfsd: &Nfsd,
+        network: Network,
+        export: &Path,
+        gate: Arc<Gate>,
+    ) -> Self {
         Self {
             known: Mutex::new(Known {
                 records,
@@ -59,7 +70,14 @@ impl Clients {
             present: nfsd.file("clients"),
             network,
             export: export.to_owned(),
+            gate,
+            failure: Mutex::default(),
         }
+    }
+
+    /// Fails if the server must stop.
+    pub fn check(&self) -> Result<(), LunError> {
+        self.failure.lock().take().map_or(Ok(()), |error| Err(LunError::GraceFailed(error)))
     }
 
     pub fn were_loaded(&self) -> bool {
@@ -154,13 +172,20 @@ impl Clients {
     fn end_grace(&self, known: &mut Known) -> io::Result<()> {
         let Some(finished) = known.finished.take() else { return Ok(()) };
         // Others may take their locks now, so they must never reclaim them.
-        if let Err(error) = known.records.retain(|it| finished.contains(&it.name)) {
-            tracing::error!(%error, "cannot forget the NFS clients that have lost their locks");
-            std::process::exit(1);
+        let forgotten = known.records.retain(|it| finished.contains(&it.name));
+        match forgotten.and_then(|()| retire_unused_owners(&self.export)) {
+            Ok(retired) => {
+                tracing::info!(clients = finished.len(), retired, "the grace period has ended")
+            }
+            // The kernel ends it whatever the reply says, and would wait forever for none.
+            Err(error) => {
+                if self.gate.remove().is_err() {
+                    std::process::abort();
+                }
+                *self.failure.lock() = Some(error);
+            }
         }
-        let retired = retire_unused_owners(&self.export);
-        tracing::info!(clients = finished.len(), ?retired, "the grace period has ended");
-        retired.map(drop)
+        Ok(())
     }
 
     fn node_of(&self, name: &[u8]) -> NodeId {

@@ -16,6 +16,7 @@ use std::time::Instant;
 
 use bellwether_ceph::host::{command, run};
 use bellwether_types::lun::LunTimes;
+use parking_lot::Mutex;
 
 use super::host::Host;
 use crate::luns::error::{Context, Result};
@@ -46,6 +47,7 @@ fn rules(gate_ms: u64) -> String {
 pub struct Gate {
     /// When it was first opened.
     opened: OnceLock<Instant>,
+    is_removed: Mutex<bool>,
 }
 
 impl Gate {
@@ -55,7 +57,7 @@ impl Gate {
         ip(&["link", "set", "lo", "up"])?;
         run(command("nft").arg(rules(times.gate_ms)))?;
         bring_up(INTERFACE, network.server())?;
-        Ok(Self { opened: OnceLock::new() })
+        Ok(Self { opened: OnceLock::new(), is_removed: Mutex::new(false) })
     }
 
     pub fn opened(&self) -> Option<Instant> {
@@ -64,7 +66,12 @@ impl Gate {
 
     /// Closes it permanently.
     pub fn remove(&self) -> Result<()> {
-        ip(&["link", "delete", INTERFACE]).map(drop)
+        let mut is_removed = self.is_removed.lock();
+        if !*is_removed {
+            ip(&["link", "delete", INTERFACE])?;
+            *is_removed = true;
+        }
+        Ok(())
     }
 
     /// Opens the gate for a moment, if `confirm` succeeds in time. `signals` is from [`signal_socket`].

@@ -103,11 +103,10 @@ impl Grace {
             }
         }
         let may_be_dropped = |node: &NodeId| {
-            let client = config.clients.iter().find(|it| it.node == node.0);
-            let lost_boot = client.map(|it| it.lost_boot_id.as_str()).filter(|it| !it.is_empty());
+            let lost = config.clients.iter().find(|it| it.node == node.0 && it.is_lost);
             let has_answered = answered.contains(node);
             let is_lost_with_promises =
-                !has_answered && lost_boot.is_some_and(|it| self.has_promises(*node, it));
+                !has_answered && lost.is_some_and(|it| self.has_promises(it));
             Awaited { has_answered, is_lost_with_promises }.may_be_dropped(waited_ms, self.times)
         };
         if awaited.iter().all(may_be_dropped) {
@@ -117,14 +116,15 @@ impl Grace {
         Ok(())
     }
 
-    /// Whether each claim on this LUN that a node took in this boot has a pause promise. If the claims are elsewhere,
-    /// their locks are not at stake.
-    fn has_promises(&self, node: NodeId, boot_id: &str) -> bool {
+    /// Whether each claim on this LUN that a node may still hold has a pause promise. If the claims are elsewhere, their
+    /// locks are not at stake.
+    fn has_promises(&self, client: &v1::LunClient) -> bool {
         let Ok(entries) = std::fs::read_dir(&self.claims) else { return !self.claims.exists() };
         let paths = entries.flatten().map(|it| it.path());
         paths.filter(|it| it.extension().is_some_and(|it| it == "claim")).all(|path| {
             Claim::inspect(&path).is_ok_and(|(slot, _)| {
-                let is_its = slot.record.node == node && slot.record.boot_id.to_string() == boot_id;
+                let is_past = client.past_boot_ids.contains(&slot.record.boot_id.to_string());
+                let is_its = slot.record.node.0 == client.node && !is_past;
                 !is_its || slot.promise.is_some()
             })
         })

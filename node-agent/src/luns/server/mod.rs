@@ -206,7 +206,8 @@ impl Server {
     ) -> Result<std::convert::Infallible> {
         let export = file_system.export();
         let records = records::Records::open(&file_system.records())?;
-        let clients = Arc::new(clients::Clients::new(records, nfsd, self.network, &export));
+        let clients =
+            Arc::new(clients::Clients::new(records, nfsd, self.network, &export, Arc::clone(gate)));
         let mut admitted = nfsd.admit(&[], &self.dir.config()?.clients)?;
         nfsd.start(&export, &clients)?;
         self.answer_probes()?;
@@ -221,6 +222,7 @@ impl Server {
         spawn("grow", move || growing.follow_size(&host, &wwid))?;
         loop {
             watch.check(self.times)?;
+            clients.check()?;
             let config = self.dir.config()?;
             // Another node's server announces itself on the LUN. Until then, this one is better than none.
             let is_dismissed = |it: &v1::LunSettings| {

@@ -87,6 +87,11 @@ export function ForecastView({ forecast }: { forecast: Forecast }) {
         />
       )}
       {stuck.pager}
+      {forecast.storage_notes.length > 0 && (
+        <Notice tone="warn" title="A storage’s LUN would be affected">
+          {forecast.storage_notes.join(' ')}
+        </Notice>
+      )}
       {forecast.without_standby.length > 0 && (
         <Notice tone="warn" title="These VMs would have no standby">
           {forecast.without_standby.map((it) => it.vm).join(', ')}

@@ -129,7 +129,6 @@ fn check_empty(state: &State, node: &Node) -> Result<(), String> {
     if !node.cordoned {
         return Err("the node is not drained".into());
     }
-    state.check_luns_spare(node.id).map_err(|risk| risk.to_string())?;
     if state.is_handing_over_lun(node.id) {
         return Err("another node is taking over the LUNs that it serves".into());
     }

@@ -12,6 +12,7 @@ use crate::placement::forecast::{Forecast, Pace, Scenario, forecast};
 use crate::placement::returns::PlacementChange;
 use crate::state::State;
 use crate::storage::ceph::CephRisk;
+use crate::storage::lun::LunRisk;
 
 /// The forecast for the maintenance of one host. It omits the time for the maintenance command and the reboot, which
 /// cannot be predicted.
@@ -62,6 +63,8 @@ fn left_drained(state: &State) -> Option<NodeId> {
 pub enum QuorumRisk {
     #[error(transparent)]
     Ceph(#[from] CephRisk),
+    #[error(transparent)]
+    Lun(#[from] LunRisk),
     #[error(
         "without its controller, {left} of {voters} would be left, which is no quorum; `bell cluster status` shows \
          which are unreachable"
@@ -74,7 +77,7 @@ pub enum QuorumRisk {
     LeaseLost { vm: String },
 }
 
-/// Whether a host's controller and Ceph daemons may go down.
+/// Whether a host's controller, Ceph daemons and LUN servers may go down.
 ///
 /// A cluster of one or two controllers loses its quorum when any goes down. That is allowed if all are up, and no VM
 /// needs its lease.
@@ -84,6 +87,7 @@ pub fn check_quorum(
     node: NodeId,
 ) -> Result<(), QuorumRisk> {
     state.check_ceph_spares(node)?;
+    state.check_luns_spare(node)?;
     let Some(own) = controllers.by_node.get(&node) else { return Ok(()) };
     let voters = &controllers.voters;
     let quorum = voters.without(&[*own].into());

@@ -1,5 +1,6 @@
 //! Queries about LUNs, and their checks for maintenance, shutdowns and failover.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use bellwether_types::NodeId;
@@ -172,6 +173,15 @@ impl State {
 
     fn no_successor(&self, lun: &Lun, node: NodeId) -> LunRisk {
         LunRisk::NoSuccessor { lun: self.lun_name(lun), node: self.node_name(node) }
+    }
+
+    /// The LUNs that these nodes serve, each with whether another node could take over.
+    pub fn luns_without(&self, nodes: &BTreeSet<NodeId>) -> Vec<(&Lun, bool)> {
+        let affected =
+            self.live_luns().filter(|lun| lun.server.is_some_and(|it| nodes.contains(&it)));
+        affected
+            .map(|lun| (lun, self.successors(lun).iter().any(|it| !nodes.contains(it))))
+            .collect()
     }
 
     /// What the loss of a LUN's server would cost, in words.

@@ -9,7 +9,7 @@ use bellwether_types::{BootId, NodeId};
 
 use super::{Lun, LunChange, LunHealth};
 use crate::config::Timing;
-use crate::state::State;
+use crate::state::{Node, State};
 
 /// How many leases a server may need to replay its file system's log, or to format the LUN.
 const START_LEASES: u64 = 40;
@@ -64,8 +64,11 @@ pub struct Watch {
     failed: Vec<NodeId>,
     beside_leader_since: Option<u64>,
     no_planned_move_until: u64,
+    /// The online nodes without a recent report. Such a node holds a decision up only for a while.
+    unreported_since: BTreeMap<NodeId, u64>,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
 enum Verdict {
     Answers,
     Silent,
@@ -80,7 +83,9 @@ impl Watch {
             if lun.server.is_some() && is_unmounted {
                 return Some(round.appoint(None, "it was removed".into()));
             }
-            return None;
+            if lun.server.is_none() {
+                return None;
+            }
         }
         // This state is older than the LUN's, as after a recovery.
         if let Some((node, epoch)) = round.later_server() {
@@ -92,12 +97,13 @@ impl Watch {
                 why,
             });
         }
-        self.follow_start(round);
+        let verdict = self.verdict(round);
+        self.follow_start(round, verdict);
         let Some(server) = lun.server else {
             let first = self.choose(round, |_| true);
             return first.map(|it| round.appoint(Some(it), "it is new".into()));
         };
-        let is_served = match round.verdict() {
+        let is_served = match verdict {
             Verdict::Answers => true,
             Verdict::Silent if round.now >= self.awaited_until => {
                 if let Some(change) = self.replace(round, server) {
@@ -112,7 +118,7 @@ impl Watch {
         if health != lun.health {
             return Some(LunChange::Note { wwid: lun.wwid.clone(), epoch: lun.epoch, health });
         }
-        if matches!(round.verdict(), Verdict::Answers) {
+        if verdict == Verdict::Answers {
             if !std::mem::take(&mut self.failed).is_empty()
                 && round.state.is_leaving_service(server)
             {
@@ -123,8 +129,39 @@ impl Watch {
         None
     }
 
+    /// A tie is in the server's favour, because a successor would do no better.
+    fn verdict(&mut self, round: &Round<'_>) -> Verdict {
+        let Round { state, reports, timing, now, .. } = *round;
+        let (mut hearing, mut silent, mut unknown) = (0, 0, 0);
+        let unreported = std::mem::take(&mut self.unreported_since);
+        for node in state.compute_nodes().filter(|it| it.is_online()) {
+            match reports.get(&node.id) {
+                Some(_) if round.hears(node.id) => hearing += 1,
+                // Its agent has just started.
+                Some(it) if it.heard.is_none() && it.silent_ms < timing.suspect_after_ms => {
+                    unknown += 1
+                }
+                Some(_) => silent += 1,
+                None => {
+                    let since = unreported.get(&node.id).copied().unwrap_or(now);
+                    self.unreported_since.insert(node.id, since);
+                    if now.saturating_sub(since) < 2 * timing.lease_ms {
+                        unknown += 1;
+                    }
+                }
+            }
+        }
+        if silent > hearing + unknown {
+            Verdict::Silent
+        } else if hearing > 0 && hearing >= silent {
+            Verdict::Answers
+        } else {
+            Verdict::Undecided
+        }
+    }
+
     /// Gives a new server time to start.
-    fn follow_start(&mut self, round: &Round<'_>) {
+    fn follow_start(&mut self, round: &Round<'_>, verdict: Verdict) {
         let Round { lun, timing, now, .. } = *round;
         let since = match self.seen {
             Some((epoch, since)) if epoch == lun.epoch => since,
@@ -137,15 +174,18 @@ impl Watch {
             }
         };
         // A server can also restart in its epoch, long after its appointment.
-        let since = if matches!(round.verdict(), Verdict::Answers) { now } else { since };
+        let since = if verdict == Verdict::Answers { now } else { since };
         self.seen = Some((lun.epoch, since));
         let report = lun.server.and_then(|it| round.reports.get(&it));
         if report.is_some_and(|it| it.starting == Some(lun.epoch) && it.is_able)
             && now.saturating_sub(since) < START_LEASES * timing.lease_ms
         {
             self.awaited_until = now + timing.lease_ms;
-        } else if matches!(round.verdict(), Verdict::Answers) {
+        } else if verdict == Verdict::Answers {
             self.awaited_until = 0;
+        } else if !lun.server.and_then(|it| round.state.nodes.get(&it)).is_some_and(Node::is_online)
+        {
+            self.awaited_until = self.awaited_until.min(now + 2 * timing.lease_ms);
         }
     }
 
@@ -209,32 +249,9 @@ impl Watch {
 impl Round<'_> {
     fn hears(&self, node: NodeId) -> bool {
         self.reports.get(&node).is_some_and(|it| {
-            it.heard.is_some_and(|(_, epoch)| epoch == self.lun.epoch)
+            it.heard == self.lun.server.map(|server| (server, self.lun.epoch))
                 && it.silent_ms < self.timing.suspect_after_ms
         })
-    }
-
-    /// A tie is in the server's favour, because a successor would do no better.
-    fn verdict(&self) -> Verdict {
-        let (mut hearing, mut silent, mut unknown) = (0, 0, 0);
-        for node in self.state.compute_nodes().filter(|it| it.is_online()) {
-            match self.reports.get(&node.id) {
-                Some(_) if self.hears(node.id) => hearing += 1,
-                // Its agent has just started.
-                Some(it) if it.heard.is_none() && it.silent_ms < self.timing.suspect_after_ms => {
-                    unknown += 1
-                }
-                Some(_) => silent += 1,
-                None => unknown += 1,
-            }
-        }
-        if silent > hearing + unknown {
-            Verdict::Silent
-        } else if hearing > 0 && hearing >= silent {
-            Verdict::Answers
-        } else {
-            Verdict::Undecided
-        }
     }
 
     fn later_server(&self) -> Option<(NodeId, u32)> {
