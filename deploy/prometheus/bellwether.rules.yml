@@ -163,6 +163,13 @@ groups:
         annotations:
           summary: "No node serves the LUN of storage {{ $labels.storage }}"
           description: "VMs on it are stalled. See `bell storage show {{ $labels.storage }}`."
+      - alert: BellwetherLunAtRisk
+        expr: min by (cluster, storage) (bellwether_lun_successors) == 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "No other node could serve the LUN of storage {{ $labels.storage }}"
+          description: "See `bell storage show {{ $labels.storage }}`."
       - alert: BellwetherLunPathDown
         expr: max by (cluster, storage, node) (bellwether_lun_paths - bellwether_lun_paths_up) > 0
         for: 5m

@@ -57,6 +57,7 @@ pub enum StorageCommand {
     /// Remove a storage that holds no managed disk or image; no file is deleted
     ///
     /// A LUN is unmounted on all nodes, and stays reserved for this cluster. Adding it again brings its files back.
+    /// A WWID instead of a name removes a LUN that an interrupted command has left without a storage.
     #[command(after_help = "Example:\n  bell storage remove fast")]
     Remove {
         /// The storage's name
@@ -65,8 +66,8 @@ pub enum StorageCommand {
     /// Move the default storage to another directory
     ///
     /// Use this to switch from a local directory to shared storage before you add a second host. A cluster of several
-    /// nodes can move it only to a SAN LUN or managed Ceph. All VMs must be off. The files are copied, and the old directory is left
-    /// for you to delete.
+    /// nodes can move it only to a SAN LUN or managed Ceph. All VMs must be off. The files are copied, and the old
+    /// directory is left for you to delete; an old LUN is unmounted.
     #[command(after_help = "Examples:\n  bell storage move default --to /mnt/nfs/bellwether\n  \
         bell storage move default --lun 36001405e8f2b1c7d9a04f3b8c5d6e7f0")]
     Move {

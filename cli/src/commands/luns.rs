@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use bellwether_proto::v1;
+use bellwether_types::lun::parse_wwid;
 use bellwether_types::size::describe;
 
 use super::{Session, work};
@@ -29,6 +30,13 @@ pub fn request(
         path: path.unwrap_or_default(),
         ..Default::default()
     })
+}
+
+/// Whether this is where nodes mount a LUN by default. A host that joins without a host token has no other sign of that.
+pub fn is_mount_point(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    path.parent().is_some_and(|it| it.ends_with(MOUNT_POINTS))
+        && parse_wwid(&name).is_some_and(|it| it == name)
 }
 
 /// Returns where the nodes have mounted the LUN.

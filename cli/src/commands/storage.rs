@@ -48,7 +48,13 @@ pub async fn run(session: &Session<'_>, command: StorageCommand) -> Result<(), F
         }
         StorageCommand::Move { name, to, san, erase } => {
             let to = match luns::request(&san, erase.as_ref(), None) {
-                Some(request) => luns::add(session, &cluster, &request).await?.into(),
+                Some(request) => {
+                    session.refuse_detach(
+                        "the move follows the task that adds the LUN",
+                        "omit --detach",
+                    )?;
+                    luns::add(session, &cluster, &request).await?.into()
+                }
                 None => to.unwrap_or_default(),
             };
             move_default(session, &cluster, &name, &to).await
@@ -78,12 +84,13 @@ async fn move_default(
     name: &str,
     to: &Path,
 ) -> Result<(), Failure> {
-    let old = get(cluster, name).await?.path;
+    let old = get(cluster, name).await?;
+    let (old, was_lun) = (old.path, old.lun.is_some());
     let path = to.display().to_string();
     run_move(session, cluster, path.clone()).await?;
     let json = json!({ "name": name, "path": path, "old_path": old });
     session.output.result(&json, || escape(&format!("storage {name} moved to {path}")))?;
-    if Path::new(&old) != to {
+    if Path::new(&old) != to && !was_lun {
         session.output.note(&escape(&format!("the old directory {old} can now be deleted")));
     }
     Ok(())

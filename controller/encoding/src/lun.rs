@@ -13,4 +13,5 @@ oneof!(LunChange => LunChange in lun_change {
     Appoint { wwid, server, epoch, why },
     Note { wwid, epoch, health },
     Remove { wwid },
+    Adopt(lun),
 });

@@ -278,6 +278,7 @@ fn to_message(state: &State, predicted: Forecast, quorum: Option<Quorum>) -> v1:
         vms_after: node.after.vms as u64,
     });
     v1::Forecast {
+        storage_notes: Vec::new(),
         moves: moves.collect(),
         stuck: predicted.stuck.into_iter().map(stuck).collect(),
         without_standby: predicted.without_standby.into_iter().map(stuck).collect(),

@@ -97,11 +97,12 @@ impl Member {
         let known = self.known.lock();
         let successor = known.report.server.as_ref().map_or(0, |it| it.successor_epoch);
         v1::LunReport {
-            wwid: lun.wwid,
+            wwid: lun.wwid.clone(),
             heard_node: known.heard.map_or(0, |it| it.node.0),
             heard_epoch: known.heard.map_or(0, |it| it.epoch),
             silent_ms: known.silent_ms,
             highest_epoch: lun.epoch.max(successor),
+            settings: Some(lun),
             ..known.report.clone()
         }
     }

@@ -77,6 +77,9 @@ impl Luns {
             return Err(LunError::BadSettings { wwid: lun.wwid.clone() });
         }
         let mut stored = self.stored.lock();
+        if config.luns.is_empty() && stored.luns.is_empty() {
+            return Ok(());
+        }
         let config = merge(&stored, config);
         let lasting = lasting_part(&config);
         if lasting != *stored {
@@ -112,13 +115,20 @@ impl Luns {
     }
 }
 
-/// Keeps what a leader with an older state does not know: a LUN, or its latest server.
+/// Keeps what a leader with an older state does not know: a LUN, its latest server, or a node.
 fn merge(stored: &v1::LunConfig, mut config: v1::LunConfig) -> v1::LunConfig {
     for known in &stored.luns {
         match config.luns.iter_mut().find(|it| it.wwid == known.wwid) {
             Some(lun) if lun.epoch < known.epoch => lun.clone_from(known),
             Some(_) => {}
             None => config.luns.push(known.clone()),
+        }
+    }
+    for known in &stored.clients {
+        if !config.removed_nodes.contains(&known.node)
+            && config.clients.iter().all(|it| it.node != known.node)
+        {
+            config.clients.push(known.clone());
         }
     }
     config
@@ -154,6 +164,17 @@ mod tests {
     fn an_older_state_takes_no_lun_and_no_server_away() {
         let merged = merge(&config(&[("a", 5), ("b", 2), ("c", 1)]), config(&[("a", 3), ("b", 4)]));
         assert_eq!(merged, config(&[("a", 5), ("b", 4), ("c", 1)]));
+    }
+
+    #[test]
+    fn only_its_removal_takes_a_node_off_the_export() {
+        let clients = |nodes: &[u64]| {
+            Vec::from_iter(nodes.iter().map(|it| v1::LunClient { node: *it, ..Default::default() }))
+        };
+        let stored = v1::LunConfig { clients: clients(&[1, 2, 3]), ..Default::default() };
+        let older =
+            v1::LunConfig { clients: clients(&[1]), removed_nodes: vec![2], ..Default::default() };
+        assert_eq!(merge(&stored, older).clients, clients(&[1, 3]));
     }
 
     #[test]

@@ -43,12 +43,7 @@ pub async fn create(
         ));
     }
     run.session.output.note(&format!("Preparing LUN {}", request.wwid));
-    let added = luns::add(run.session, cluster, request).await;
-    // Only this cluster can use a LUN that it has reserved, so it must stay unless the LUN was refused at once.
-    if added.is_ok() || run.host.layout.has_luns() {
-        run.keep();
-    }
-    let path = added?;
+    let path = luns::add(run.session, cluster, request).await?;
     storage::run_move(run.session, cluster, path.clone()).await?;
     Ok(path)
 }

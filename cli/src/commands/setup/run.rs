@@ -151,7 +151,7 @@ impl<'a> Run<'a> {
         cluster: ClusterId,
         is_lun: bool,
     ) -> Result<(), Failure> {
-        if is_lun || self.host.layout.has_luns() {
+        if is_lun || self.host.layout.has_luns() || crate::commands::luns::is_mount_point(path) {
             self.start(MemberRole::Agent).await?;
             let probe = async || check_cluster_storage(path, cluster).map_err(NotReady::LunStorage);
             return self.wait(MemberRole::Agent, probe).await;
@@ -168,6 +168,10 @@ impl<'a> Run<'a> {
 
     /// On success, removes the marker file for an unfinished setup. On failure, undoes this run's changes.
     pub async fn finish<T>(&mut self, outcome: Result<T, Failure>) -> Result<T, Failure> {
+        // Only this cluster can use a LUN that it has reserved.
+        if self.host.layout.has_luns() {
+            self.keep();
+        }
         if outcome.is_ok() {
             remove(&self.host.layout.unfinished_mark())?;
         } else if !self.made.is_empty() {

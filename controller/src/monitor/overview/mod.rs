@@ -118,7 +118,7 @@ fn add_capacity(controller: &Controller, overview: &mut v1::Overview) {
 /// The overview's items that need an operator's attention, except those about single VMs.
 fn attention(controller: &Arc<Controller>, rights: &Rights) -> Vec<v1::Attention> {
     type Check = fn(&Arc<Controller>) -> Vec<v1::Attention>;
-    let checks: [(Permission, Check); 11] = [
+    let checks: [(Permission, Check); 12] = [
         (Permission::ClusterView, cluster::suspensions),
         (Permission::ClusterView, cluster::shutdown),
         (Permission::ClusterView, cluster::controllers),

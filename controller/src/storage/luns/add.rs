@@ -119,7 +119,14 @@ async fn add(
         let step = Step::new(RECORDED, &may_format);
         match record {
             Some(lun) => drop(task.commit(step, Change::Lun(LunChange::Add(lun))).await?),
-            None => task.note(step).await?,
+            None => {
+                task.note(step).await?;
+                notes.push(format!(
+                    "the cluster had this LUN already, so any files that it has there were kept; to erase them, first \
+                     remove the storage, or run `bell storage remove {}` if it has none",
+                    wanted.wwid
+                ));
+            }
         }
     }
     let may_format = task.recall(RECORDED) == Some(true);
@@ -150,7 +157,9 @@ async fn check(controller: &Controller, name: &str, wanted: &Wanted) -> Result<C
     let Wanted { wwid, path, network, .. } = wanted;
     {
         let state = controller.state();
-        if !name.is_empty() {
+        if name.is_empty() {
+            state.check_default_at_rest().map_err(refusal)?;
+        } else {
             state.check_new_storage(name, path).map_err(refusal)?;
         }
         // An earlier attempt has ended before it added the storage. The server refuses data that was not to be erased.

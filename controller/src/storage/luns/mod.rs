@@ -1,6 +1,7 @@
 //! SAN LUNs that are storages: the leader's loop, which configures the nodes and appoints the servers.
 
 pub mod add;
+mod adopt;
 mod examine;
 pub mod service;
 
@@ -10,14 +11,14 @@ use std::time::Duration;
 
 use bellwether_core::command::Change;
 use bellwether_core::members::voters::controller_on;
-use bellwether_core::storage::lun::Lun;
 use bellwether_core::storage::lun::plan::{LunReport, Reports, Round, Watch};
+use bellwether_core::storage::lun::{Lun, LunChange};
 use bellwether_core::{Node, State};
 use bellwether_proto::v1;
 use bellwether_proto::v1::host_luns_client::HostLunsClient;
-use bellwether_types::NodeId;
 use bellwether_types::capability::LUN_STORAGE;
 use bellwether_types::text::shorten;
+use bellwether_types::{MemberRole, NodeId};
 use parking_lot::Mutex;
 use tonic::transport::Channel;
 
@@ -127,7 +128,8 @@ pub async fn reconcile_luns(controller: Arc<Controller>) {
             let leader = state.nodes.keys().copied().find(|node| {
                 controller_on(&state, *node).is_some_and(|it| it.id == controller.member.id.0)
             });
-            for lun in &state.luns {
+            let newer = adopt::newer_luns(&controller, &state);
+            for lun in state.luns.iter().filter(|lun| newer.iter().all(|it| it.wwid != lun.wwid)) {
                 let (reports, now) = (reports(&controller, &state, lun), controller.clock.now_ms());
                 let round = Round {
                     state: &state,
@@ -139,13 +141,16 @@ pub async fn reconcile_luns(controller: Arc<Controller>) {
                 };
                 due.extend(watches.entry(lun.wwid.clone()).or_default().round(&round));
             }
+            due.extend(newer.into_iter().map(LunChange::Adopt));
             let online = state.compute_nodes().filter(|it| it.is_online()).map(|it| it.id);
             (
                 Vec::from_iter(online),
                 state.luns.iter().all(|it| it.is_removed && it.server.is_none()),
             )
         };
-        if controller.state().luns.is_empty() {
+        // A recovered state may lack a LUN that the nodes have.
+        let is_recovered = controller.state().recovery.term > 0;
+        if controller.state().luns.is_empty() && !is_recovered {
             nodes.clear();
         }
         polls.run(nodes, |node| poll(Arc::clone(&controller), node));
@@ -154,7 +159,8 @@ pub async fn reconcile_luns(controller: Arc<Controller>) {
                 tracing::warn!(error = error.message(), "cannot commit a change of a LUN");
             }
         }
-        changes.rest(is_idle, interval).await;
+        let idle_max = if is_recovered { 30 * interval } else { Duration::MAX };
+        changes.wait(if is_idle { idle_max } else { Duration::ZERO }, interval).await;
     }
 }
 
@@ -216,6 +222,12 @@ fn config(controller: &Controller, term: u64) -> v1::LunConfig {
         lease_ms: controller.timing.lease_ms,
         luns: state.luns.iter().map(settings).collect(),
         clients: state.compute_nodes().map(client).collect(),
+        removed_nodes: state
+            .removed
+            .iter()
+            .filter(|it| it.0 == MemberRole::Agent)
+            .map(|it| it.1)
+            .collect(),
     }
 }
 

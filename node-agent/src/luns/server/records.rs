@@ -6,7 +6,7 @@
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use bellwether_types::NodeId;
 
@@ -32,7 +32,8 @@ impl Record {
 }
 
 pub struct Records {
-    file: File,
+    /// It is not kept open, because that would keep the file system mounted.
+    path: PathBuf,
     slots: Vec<Option<Record>>,
 }
 
@@ -42,9 +43,12 @@ impl Records {
         if !path.exists() {
             bellwether_member::write_atomic(path, &bytes, 0o600)?;
         }
-        let file = File::options().read(true).write(true).open(path).at("open", path)?;
+        let file = File::open(path).at("open", path)?;
         file.read_exact_at(&mut bytes, 0).at("read", path)?;
-        Ok(Self { file, slots: bytes.chunks(RECORD_BYTES).map(Record::decode).collect() })
+        Ok(Self {
+            path: path.to_owned(),
+            slots: bytes.chunks(RECORD_BYTES).map(Record::decode).collect(),
+        })
     }
 
     pub fn all(&self) -> impl Iterator<Item = &Record> {
@@ -83,8 +87,9 @@ impl Records {
 
     fn write(&self, slot: usize, mut sector: Vec<u8>) -> io::Result<()> {
         sector.resize(RECORD_BYTES, 0);
-        self.file.write_all_at(&sector, (slot * RECORD_BYTES) as u64)?;
-        self.file.sync_data()
+        let file = File::options().write(true).open(&self.path)?;
+        file.write_all_at(&sector, (slot * RECORD_BYTES) as u64)?;
+        file.sync_data()
     }
 }
 

@@ -14,6 +14,10 @@ use crate::apply::{Applied, EventSubject};
 use crate::command::{Outcome, Rejection, in_field};
 use crate::state::{Index, Level, Place, State};
 
+fn refuse_move(why: String) -> Result<(), Rejection> {
+    Err(Rejection::conflict(format!("cannot move the default storage: {why}")))
+}
+
 impl State {
     pub(crate) fn change_catalog(&mut self, at: u64, change: CatalogChange) -> Applied {
         use CatalogChange as To;
@@ -159,46 +163,53 @@ impl State {
     /// state file.
     pub fn check_default_movable(&self, to: &Path) -> Result<(), Rejection> {
         self.check_storage_path(to)?;
-        let refuse = |why: String| {
-            Err(Rejection::conflict(format!("cannot move the default storage: {why}")))
-        };
         // Only for a LUN or managed Ceph does the cluster know that every node sees the same directory.
         if let Some(lun) = self.lun_at(to) {
             if let Some(node) = self.compute_nodes().find(|it| !self.has_mounted(lun, it.id)) {
-                return refuse(format!("{} is not online, or has not mounted the LUN", node.name));
+                return refuse_move(format!(
+                    "{} is not online, or has not mounted the LUN",
+                    node.name
+                ));
             }
         } else if self.nodes.len() > 1 {
             if !self.is_on_ceph(to) {
-                return refuse(
+                return refuse_move(
                     "the cluster has more than one node, and the directory is not on managed Ceph; for a SAN LUN, \
                      give --lun"
                         .into(),
                 );
             }
             if let Some(node) = self.nodes.values().find(|it| !self.has_ceph(it.id)) {
-                return refuse(format!(
+                return refuse_move(format!(
                     "{} is not online, or has not mounted Ceph; see `bell storage ceph status`",
                     node.name
                 ));
             }
         }
+        self.check_default_at_rest()
+    }
+
+    /// Checks that nothing uses the default storage in a way that keeps it from moving.
+    pub fn check_default_at_rest(&self) -> Result<(), Rejection> {
         if let Some(name) = self.dr.replications.values().next().map(|it| &it.name) {
-            return refuse(format!("{name} is replicated; run `bell replication disable {name}`"));
+            return refuse_move(format!(
+                "{name} is replicated; run `bell replication disable {name}`"
+            ));
         }
         let mut volumes = self.catalog.volumes.iter();
         if let Some((path, it)) = volumes.find(|(_, it)| it.state == VolumeState::Creating) {
             let kind = it.kind.as_str();
             let name = &it.name;
-            return refuse(format!("the {kind} {name} {}", self.being_created(path)));
+            return refuse_move(format!("the {kind} {name} {}", self.being_created(path)));
         }
         for vm in self.vms.values() {
             let name = &vm.spec.name;
             if vm.place != Place::Stopped || vm.task.is_some() || !vm.changes.is_empty() {
-                return refuse(vm.not_stopped_text());
+                return refuse_move(vm.not_stopped_text());
             }
             vm.check_not_restoring("move the storage of")?;
             if let Some(checkpoint) = vm.checkpoints.first() {
-                return refuse(format!(
+                return refuse_move(format!(
                     "VM {name} has a checkpoint with memory; run `bell vm checkpoint delete {name} {}`",
                     checkpoint.name
                 ));
@@ -237,6 +248,7 @@ impl State {
             cluster.storage.clone_from(&to);
         }
         self.index = Index::of(self);
+        self.release_lun_at(&from);
         let from = from.display();
         let to = to.display();
         self.done(at, format!("the default storage was moved from {from} to {to}"))

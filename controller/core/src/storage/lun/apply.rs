@@ -18,6 +18,7 @@ impl State {
                 self.appoint(at, &wwid, server, epoch, &why)
             }
             LunChange::Note { wwid, epoch, health } => self.note_lun(at, &wwid, epoch, health),
+            LunChange::Adopt(lun) => self.adopt_lun(at, lun),
             LunChange::Remove { wwid } => self.remove_lun(&wwid),
         }
     }
@@ -54,6 +55,26 @@ impl State {
         if let Ok(removed) = self.lun_mut(&lun.wwid) {
             lun.epoch = lun.epoch.max(removed.epoch);
         }
+        self.luns.retain(|it| it.wwid != lun.wwid);
+        self.luns.push(lun);
+        Ok(Outcome::Done)
+    }
+
+    fn adopt_lun(&mut self, at: u64, lun: Lun) -> Applied {
+        if self.luns.iter().any(|it| it.wwid == lun.wwid && it.epoch >= lun.epoch) {
+            return Ok(Outcome::Unchanged);
+        }
+        let wwid = &lun.wwid;
+        let text = match self.storage_on(&lun) {
+            Some(name) => format!(
+                "the LUN of storage {name} was removed or added again after this state was saved; check its disks"
+            ),
+            None if lun.is_removed => format!("LUN {wwid} was removed after this state was saved"),
+            None => format!(
+                "LUN {wwid} was added after this state was saved; to use its files, run `bell storage add` with it"
+            ),
+        };
+        self.event(at, Level::Warn, EventSubject::default(), text);
         self.luns.retain(|it| it.wwid != lun.wwid);
         self.luns.push(lun);
         Ok(Outcome::Done)
@@ -135,7 +156,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Removes the LUN of a storage that has been removed, unless it holds another storage.
+    /// Removes the LUN of a storage that has been removed or has moved, unless it holds another storage.
     pub(crate) fn release_lun_at(&mut self, path: &Path) {
         if let Some(wwid) = self.lun_at(path).map(|it| it.wwid.clone()) {
             let _else_still_in_use = self.remove_lun(&wwid);

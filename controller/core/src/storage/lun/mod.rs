@@ -59,6 +59,8 @@ pub enum LunChange {
     Appoint { wwid: String, server: Option<NodeId>, epoch: u32, why: String },
     /// Does nothing unless `epoch` is the present one.
     Note { wwid: String, epoch: u32, health: LunHealth },
+    /// Takes over what the nodes know of a LUN, unless the record has that epoch or a later one.
+    Adopt(Lun),
     /// Refused while a storage is on the LUN.
     Remove { wwid: String },
 }

@@ -17,6 +17,8 @@ const START_LEASES: u64 = 40;
 const BESIDE_LEADER_LEASES: u64 = 100;
 /// If a server could not leave a drained node, it stays for so many leases, because each attempt stalls the VMs.
 const RETRY_LEASES: u64 = 20;
+/// For so many leases, a node whose server did not start counts as no successor, unless it reboots.
+const DOUBT_LEASES: u64 = 200;
 /// The wait before another attempt doubles at most this often.
 const DOUBLINGS_MAX: u32 = 5;
 
@@ -64,6 +66,8 @@ pub struct Watch {
     failed: Vec<NodeId>,
     beside_leader_since: Option<u64>,
     no_planned_move_until: u64,
+    /// The nodes that looked able, but whose server did not start: in which boot, and until when that counts.
+    doubted: BTreeMap<NodeId, (BootId, u64)>,
     /// The online nodes without a recent report. Such a node holds a decision up only for a while.
     unreported_since: BTreeMap<NodeId, u64>,
 }
@@ -114,7 +118,19 @@ impl Watch {
             Verdict::Silent => lun.health.is_served,
             Verdict::Undecided => return None,
         };
-        let health = round.health(is_served);
+        self.doubted.retain(|node, (boot_id, until)| {
+            let has_rebooted = reports.get(node).is_some_and(|it| it.boot_id != *boot_id);
+            let serves = *node == server && verdict == Verdict::Answers;
+            round.now < *until && !has_rebooted && !serves
+        });
+        let mut health = round.health(is_served);
+        for node in self.doubted.keys() {
+            health.able.remove(node);
+            let name = round.state.node_name(*node);
+            health
+                .problems
+                .push(format!("the server did not start on {name}; see that host's journal"));
+        }
         if health != lun.health {
             return Some(LunChange::Note { wwid: lun.wwid.clone(), epoch: lun.epoch, health });
         }
@@ -198,6 +214,12 @@ impl Watch {
             self.failed.remove(0);
         }
         self.failed.push(server);
+        if let Some(report) = round.reports.get(&server).filter(|it| it.is_able)
+            && round.lun.previous.is_some_and(|it| it != server)
+        {
+            self.doubted
+                .insert(server, (report.boot_id, round.now + DOUBT_LEASES * round.timing.lease_ms));
+        }
         let why = format!("the nodes cannot reach it on {}", round.state.node_name(server));
         Some(round.appoint(Some(next), why))
     }
