@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use bellwether_ceph::host::{command, run};
+use bellwether_ceph::host::command;
 use bellwether_proto::v1;
 use bellwether_types::lun::LunTimes;
 use parking_lot::{Condvar, Mutex};
@@ -20,6 +20,7 @@ use super::devices::HostLun;
 use super::error::{Context, Result, set};
 use super::examine::check_host;
 use super::files::ServerDir;
+use super::launcher::Launcher;
 use super::network::{self, Network};
 use super::probe::{Answer, Prober};
 use super::{Luns, server};
@@ -50,7 +51,7 @@ struct Known {
 pub struct Member {
     node: Arc<Node>,
     settings: AgentConfig,
-    runtime: tokio::runtime::Handle,
+    launcher: Mutex<Launcher>,
     dir: ServerDir,
     known: Mutex<Known>,
     changed: Condvar,
@@ -69,7 +70,7 @@ impl Member {
         let member = Arc::new(Self {
             node: Arc::clone(&luns.node),
             settings: luns.settings.clone(),
-            runtime: luns.runtime.clone(),
+            launcher: Mutex::new(Launcher::start()?),
             dir: ServerDir::of(&luns.settings.runtime_dir, &wwid),
             known: Mutex::new(Known { config, ..Known::default() }),
             changed: Condvar::new(),
@@ -160,7 +161,6 @@ impl Member {
     }
 
     fn keep_server(&self) {
-        let _reaps_the_server = self.runtime.enter();
         let (mut written, mut starts) = (None, None);
         self.repeat(|lun, times| {
             let config = self.known.lock().config.clone();
@@ -169,7 +169,7 @@ impl Member {
                 outcome = self.dir.write_config(&config).map(|()| written = Some(config));
             }
             let must_reconnect = std::mem::take(&mut self.known.lock().must_reconnect);
-            if must_reconnect && let Err(error) = reconnect(lun) {
+            if must_reconnect && let Err(error) = reconnect(lun, &mut self.launcher.lock()) {
                 tracing::debug!(wwid = lun.wwid, %error, "cannot hurry the NFS client");
             }
             let found = HostLun::find(&lun.wwid);
@@ -215,7 +215,11 @@ impl Member {
             Network::of(&lun.uuid, &lun.wwid)?.tag(),
             crate::clock::now().boot_ns >> 20
         );
-        Ok(crate::daemon::start(&self.settings, &name, process)?)
+        if crate::daemon::uses_systemd(&self.settings) {
+            self.launcher.lock().run(&crate::daemon::unit(&name, &process))
+        } else {
+            self.launcher.lock().detach(&process)
+        }
     }
 
     fn keep_mount(&self) {
@@ -299,12 +303,12 @@ fn remove_all(lun: &v1::LunSettings) -> Result<()> {
 }
 
 /// Ends the client's connection, whose retransmissions have backed off, and gives an idle client a request to send.
-fn reconnect(lun: &v1::LunSettings) -> Result<()> {
+fn reconnect(lun: &v1::LunSettings, launcher: &mut Launcher) -> Result<()> {
     if !is_mounted(lun)? {
         return Ok(());
     }
     let server = Network::of(&lun.uuid, &lun.wwid)?.nfs().to_string();
-    let closed = run(command("ss").args([
+    let closed = launcher.run(command("ss").args([
         "--kill",
         "--tcp",
         "--numeric",
@@ -316,5 +320,5 @@ fn reconnect(lun: &v1::LunSettings) -> Result<()> {
     let path = lun.path.clone();
     let request = move || rustix::fs::statfs(path).is_ok();
     thread::Builder::new().name("lun-reconnect".into()).spawn(request).at("start", "a thread")?;
-    Ok(closed.map(drop)?)
+    closed
 }

@@ -13,6 +13,7 @@ mod devices;
 mod error;
 mod examine;
 mod files;
+mod launcher;
 mod member;
 mod network;
 mod probe;
@@ -40,7 +41,6 @@ use crate::node::Node;
 pub struct Luns {
     node: Arc<Node>,
     settings: AgentConfig,
-    runtime: tokio::runtime::Handle,
     /// The configuration as it is stored. It is locked while it changes.
     stored: Mutex<v1::LunConfig>,
     members: Mutex<BTreeMap<String, Arc<Member>>>,
@@ -52,7 +52,6 @@ impl Luns {
         let luns = Arc::new(Self {
             node,
             settings: settings.clone(),
-            runtime: tokio::runtime::Handle::current(),
             stored: Mutex::default(),
             members: Mutex::default(),
         });

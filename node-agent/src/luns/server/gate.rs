@@ -64,6 +64,10 @@ impl Gate {
         self.opened.get().copied()
     }
 
+    pub fn is_removed(&self) -> bool {
+        *self.is_removed.lock()
+    }
+
     /// Closes it permanently.
     pub fn remove(&self) -> Result<()> {
         let mut is_removed = self.is_removed.lock();

@@ -49,7 +49,7 @@ impl Grace {
 
     pub fn run(&self, gate: &Gate, clients: &Clients) {
         let mut answered = BTreeSet::new();
-        loop {
+        while !gate.is_removed() {
             let Some(opened) = gate.opened() else {
                 sleep(Duration::from_millis(5));
                 continue;
