@@ -25,7 +25,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     container: &tests
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # The tests need /dev/kvm, namespaces and cgroups, and an init process that reaps orphans.
       options: --privileged --init
       # Test clusters keep their storage there, and the container's overlay file system is refused as a storage.
@@ -59,7 +59,7 @@ jobs:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-24.04
     timeout-minutes: 20
-    container: rust:1.95-bookworm
+    container: rust:1.100-bookworm
     outputs:
       names: ${{ steps.list.outputs.names }}
     steps:
@@ -94,7 +94,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     # The oldest supported system, because the packages depend on the C library that they were built with.
-    container: rust:1.95-bookworm
+    container: rust:1.100-bookworm
     steps:
       - uses: actions/checkout@v4
         with:

@@ -91,10 +91,12 @@ fn directories() -> Result<Vec<PathBuf>> {
     }
     let own = std::env::current_exe().context("find the running program")?;
     let beside = own.parent().context("the running program has no parent directory")?;
-    // Test programs are in `deps`, one level below the other programs. Search only that parent directory, so that a
-    // test never runs an installed release.
-    if beside.ends_with("deps") {
-        return Ok(vec![beside.parent().unwrap_or(beside).to_owned()]);
+    // A test is in `PROFILE/build/PACKAGE/HASH/out`. Search only `PROFILE`, so that it never runs an installed release.
+    if let [out, _, _, build, profile, ..] = Vec::from_iter(beside.ancestors())[..]
+        && out.ends_with("out")
+        && build.ends_with("build")
+    {
+        return Ok(vec![profile.to_owned()]);
     }
     let mut directories = vec![beside.to_owned()];
     let path = std::env::var_os("PATH").unwrap_or_default();

@@ -331,7 +331,7 @@ fn no_disk_io_is_submitted_once_the_vcpu_gate_denies_permission() {
         let (lease, gate) = (Arc::clone(&leave), Arc::clone(&device.gate));
         device.gate.set_permit(Box::new(move || {
             let take = |left: u64| left.checked_sub(1);
-            let may = lease.fetch_update(Ordering::SeqCst, Ordering::SeqCst, take).is_ok();
+            let may = lease.try_update(Ordering::SeqCst, Ordering::SeqCst, take).is_ok();
             if !may {
                 // When the permission is refused, pause the guest, as an expired lease does.
                 gate.hold(Hold::Lease);

@@ -24,10 +24,8 @@ fn find(variable: &str, built: PathBuf, remedy: &str) -> PathBuf {
 }
 
 pub fn vmm() -> PathBuf {
-    let own = std::env::current_exe().expect("a path");
-    let target = own.parent().and_then(Path::parent).expect("target/debug/deps");
     let build = "build it with `cargo build -p bellwether-vmm`";
-    find("BELLWETHER_VMM", target.join("bellwether-vmm"), build)
+    find("BELLWETHER_VMM", bellwether_test_support::built::program("bellwether-vmm"), build)
 }
 
 fn parts() -> (PathBuf, PathBuf) {

@@ -16,8 +16,8 @@ import {
   submit,
   unreadable,
   visit,
-} from './browser.js';
-import { bell, eventually, setting } from './cluster.js';
+} from './browser.ts';
+import { bell, eventually, setting } from './cluster.ts';
 
 const scratch = (name: string) => join(dirname(setting('CONTROL')), name);
 

@@ -2,7 +2,7 @@ import assert from 'node:assert/strict';
 import { test } from 'node:test';
 import axe from 'axe-core';
 import { chromium, type Browser, type Locator, type Page } from 'playwright-core';
-import { consoleUrl, EMULATED_BOOT, setting, TIMEOUT_MS } from './cluster.js';
+import { consoleUrl, EMULATED_BOOT, setting, TIMEOUT_MS } from './cluster.ts';
 
 export const DESKTOP = { width: 1440, height: 900 };
 export const PHONE = { width: 375, height: 800 };

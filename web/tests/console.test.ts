@@ -5,7 +5,7 @@ import { createHmac } from 'node:crypto';
 import { after, afterEach } from 'node:test';
 import { gzipSync } from 'node:zlib';
 import type { Page, Request } from 'playwright-core';
-import { administer, removeHost, rotateCa } from './administration.js';
+import { administer, removeHost, rotateCa } from './administration.ts';
 import {
   button,
   dialog,
@@ -26,14 +26,14 @@ import {
   submitLogin,
   submitNewVm,
   visit,
-} from './browser.js';
-import { bell, consoleUrl, control, EMULATED_BOOT, eventually, NODES, setting, withProvider } from './cluster.js';
-import { doDailyWork, option } from './daily.js';
-import { fillInForms } from './forms.js';
-import { importFromProxmox, importWarm } from './import.js';
-import { showsLostHost, showsLostLeader } from './incidents.js';
-import { showLoad } from './load.js';
-import { FIRST_LOAD_BYTES_MAX } from './measure.js';
+} from './browser.ts';
+import { bell, consoleUrl, control, EMULATED_BOOT, eventually, NODES, setting, withProvider } from './cluster.ts';
+import { doDailyWork, option } from './daily.ts';
+import { fillInForms } from './forms.ts';
+import { importFromProxmox, importWarm } from './import.ts';
+import { showsLostHost, showsLostLeader } from './incidents.ts';
+import { showLoad } from './load.ts';
+import { FIRST_LOAD_BYTES_MAX } from './measure.ts';
 
 const VM = 'browser-1';
 const MARKUP = '<img src=x onerror=alert(1)><b>bold</b>';

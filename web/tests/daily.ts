@@ -16,9 +16,9 @@ import {
   submit,
   unreadable,
   visit,
-} from './browser.js';
-import { bell, eventually, setting } from './cluster.js';
-import { refused } from './forms.js';
+} from './browser.ts';
+import { bell, eventually, setting } from './cluster.ts';
+import { refused } from './forms.ts';
 
 const VMS = ['app-1', 'app-2', 'app-10'];
 

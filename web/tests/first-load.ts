@@ -1,8 +1,8 @@
 // Measures the first load. It needs only BELLWETHER_URLS and BELLWETHER_PASSWORD, and takes the user's name as its
 // argument.
 
-import { launch, logIn } from './browser.js';
-import { measureFirstLoads } from './measure.js';
+import { launch, logIn } from './browser.ts';
+import { measureFirstLoads } from './measure.ts';
 
 const browser = await launch();
 try {

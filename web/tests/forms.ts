@@ -14,8 +14,8 @@ import {
   submit,
   unreadable,
   visit,
-} from './browser.js';
-import { bell } from './cluster.js';
+} from './browser.ts';
+import { bell } from './cluster.ts';
 
 /** More than the picker offers at once. */
 const MANY = 52;

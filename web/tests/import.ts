@@ -15,9 +15,9 @@ import {
   submit,
   unreadable,
   visit,
-} from './browser.js';
-import { bell, eventually } from './cluster.js';
-import { ask, listed, option, toast } from './daily.js';
+} from './browser.ts';
+import { bell, eventually } from './cluster.ts';
+import { ask, listed, option, toast } from './daily.ts';
 
 const VM = 'moved-in';
 const WARM = ['warm-1', 'warm-2', 'warm-3'];

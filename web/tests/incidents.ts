@@ -2,8 +2,8 @@
 
 import assert from 'node:assert/strict';
 import type { Page } from 'playwright-core';
-import { button, everyView, inaccessible, rest, status, unreadable, visit } from './browser.js';
-import { eventually } from './cluster.js';
+import { button, everyView, inaccessible, rest, status, unreadable, visit } from './browser.ts';
+import { eventually } from './cluster.ts';
 
 const banner = (page: Page) => page.getByRole('region', { name: 'Incidents' });
 const health = (page: Page) => page.getByRole('banner').locator('.health');

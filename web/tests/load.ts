@@ -2,8 +2,8 @@
 
 import assert from 'node:assert/strict';
 import type { Locator, Page } from 'playwright-core';
-import { button, DESKTOP, inaccessible, rest, status, step, unreadable, visit } from './browser.js';
-import { eventually } from './cluster.js';
+import { button, DESKTOP, inaccessible, rest, status, step, unreadable, visit } from './browser.ts';
+import { eventually } from './cluster.ts';
 
 /** Waits until the cells of a row match, by the titles of their columns. */
 async function shows(page: Page, table: string, name: string, cells: Record<string, RegExp>): Promise<void> {

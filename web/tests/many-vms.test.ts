@@ -17,11 +17,11 @@ import {
   submit,
   unreadable,
   visit,
-} from './browser.js';
-import { bell, EMULATED_BOOT, eventually, setting } from './cluster.js';
-import { addRepository, ask, listed, option, search, toast } from './daily.js';
-import { FIRST_LOAD_BYTES_MAX, measureFirstLoads } from './measure.js';
-import { takePictures } from './pictures.js';
+} from './browser.ts';
+import { bell, EMULATED_BOOT, eventually, setting } from './cluster.ts';
+import { addRepository, ask, listed, option, search, toast } from './daily.ts';
+import { FIRST_LOAD_BYTES_MAX, measureFirstLoads } from './measure.ts';
+import { takePictures } from './pictures.ts';
 
 const TOTAL = 1000;
 const RUNNING = ['db-1', 'db-2'];

@@ -1,5 +1,5 @@
 import type { Browser, Page } from 'playwright-core';
-import { newTab } from './browser.js';
+import { newTab } from './browser.ts';
 
 export const FIRST_LOAD_BYTES_MAX = 100_000;
 

@@ -2,8 +2,8 @@
 
 import { join } from 'node:path';
 import type { Page } from 'playwright-core';
-import { button, DESKTOP, field, settled, visit } from './browser.js';
-import { ask, option } from './daily.js';
+import { button, DESKTOP, field, settled, visit } from './browser.ts';
+import { ask, option } from './daily.ts';
 
 const DIRECTORY = process.env['BELLWETHER_BLESS'] ? '../docs/howto' : '.build/screenshots';
 const SIZE = { width: 1280, height: 680 };

@@ -2,7 +2,7 @@
 
 import { join } from 'node:path';
 import type { Page } from 'playwright-core';
-import { button, DESKTOP, PHONE, everyView, launch, logIn, newTab, SCHEMES, settled, visit } from './browser.js';
+import { button, DESKTOP, PHONE, everyView, launch, logIn, newTab, SCHEMES, settled, visit } from './browser.ts';
 
 const directory = process.argv[2] ?? '.build/screenshots';
 

@@ -6,7 +6,7 @@ runs:
     # Debian 12's Node.js is too old to build the web console.
     - uses: actions/setup-node@v4
       with:
-        node-version: 20
+        node-version: 26
     # xtask fetches cargo-deny, MinIO and PowerShell with micromamba.
     - uses: mamba-org/setup-micromamba@v2
       with:

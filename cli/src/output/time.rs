@@ -56,7 +56,9 @@ pub fn measured_ms(ms: u64) -> String {
 /// A point in time in the local time zone.
 pub fn local(at_ms: u64) -> String {
     match timestamp(at_ms) {
-        Some(point) => point.to_zoned(TimeZone::system()).strftime("%Y-%m-%d %H:%M:%S").to_string(),
+        Some(point) => {
+            point.to_zoned_datetime(TimeZone::system()).strftime("%Y-%m-%d %H:%M:%S").to_string()
+        }
         None => format!("{at_ms} ms"),
     }
 }
@@ -68,7 +70,7 @@ pub fn local_exact(at_ms: u64, with_ms: bool) -> String {
     let Some(point) = timestamp(at_ms) else { return text };
     let fraction = if with_ms { format!(".{:03}", at_ms % 1000) } else { String::new() };
     if zone.to_ambiguous_timestamp(zone.to_datetime(point)).is_ambiguous() {
-        format!("{text}{fraction}{}", point.to_zoned(zone).strftime("%:z"))
+        format!("{text}{fraction}{}", point.to_zoned_datetime(zone).strftime("%:z"))
     } else {
         format!("{text}{fraction}")
     }

@@ -3,7 +3,7 @@
 use bellwether_types::text::excerpt;
 use jiff::civil::{DateTime, Time};
 use jiff::tz::TimeZone;
-use jiff::{Timestamp, Zoned};
+use jiff::{Timestamp, ZonedDateTime};
 
 const ID_DIGITS: usize = 16;
 /// The number of digits in a timestamp in Unix milliseconds, the form in which JSON output shows times.
@@ -63,12 +63,12 @@ pub fn time_zone(text: &str) -> Result<String, TimeError> {
 
 /// The last millisecond of the day, minute or second that the text names, in Unix time.
 pub fn instant_ms(text: &str) -> Result<u64, TimeError> {
-    positive_ms(text, edge_ms(text, &Zoned::now(), Edge::Last)?)
+    positive_ms(text, edge_ms(text, &ZonedDateTime::now(), Edge::Last)?)
 }
 
 /// The first millisecond of the day, minute or second that the text names, in Unix time.
 pub fn first_instant_ms(text: &str) -> Result<u64, TimeError> {
-    positive_ms(text, edge_ms(text, &Zoned::now(), Edge::First)?)
+    positive_ms(text, edge_ms(text, &ZonedDateTime::now(), Edge::First)?)
 }
 
 fn positive_ms(text: &str, at_ms: i64) -> Result<u64, TimeError> {
@@ -79,7 +79,7 @@ fn positive_ms(text: &str, at_ms: i64) -> Result<u64, TimeError> {
     }
 }
 
-fn edge_ms(given: &str, now: &Zoned, edge: Edge) -> Result<i64, TimeError> {
+fn edge_ms(given: &str, now: &ZonedDateTime, edge: Edge) -> Result<i64, TimeError> {
     let malformed = || TimeError::Malformed(given.to_owned());
     let text = given.trim().to_ascii_lowercase();
     if let Some(age) = text.strip_suffix("ago") {
@@ -131,7 +131,7 @@ fn rest_ms(clock: &str) -> i64 {
 }
 
 /// The date, the time of day and the UTC offset. The last two may be empty.
-fn split(text: &str, now: &Zoned) -> Option<(jiff::civil::Date, String, String)> {
+fn split(text: &str, now: &ZonedDateTime) -> Option<(jiff::civil::Date, String, String)> {
     let end = text.find([' ', 't', '_']).unwrap_or(text.len());
     let (date, rest) = if let Some(rest) = text.strip_prefix("today") {
         (now.date(), rest)
@@ -159,14 +159,14 @@ fn split(text: &str, now: &Zoned) -> Option<(jiff::civil::Date, String, String)>
 mod tests {
     use super::*;
 
-    fn last_ms(text: &str, now: &Zoned) -> Result<i64, TimeError> {
+    fn last_ms(text: &str, now: &ZonedDateTime) -> Result<i64, TimeError> {
         edge_ms(text, now, Edge::Last)
     }
 
     #[test]
     fn a_partial_time_is_rounded_up_to_the_end_of_its_smallest_unit() {
         let berlin = TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").unwrap();
-        let now = "2026-03-02T12:00:00Z".parse::<Timestamp>().unwrap().to_zoned(berlin);
+        let now = "2026-03-02T12:00:00Z".parse::<Timestamp>().unwrap().to_zoned_datetime(berlin);
         for (text, utc) in [
             ("2026-03-01 14:30:05", "2026-03-01T13:30:05.999Z"),
             ("2026-03-01 14:30:05.250", "2026-03-01T13:30:05.25Z"),

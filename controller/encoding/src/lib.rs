@@ -78,7 +78,9 @@ impl Encoding {
 #[derive(Debug, thiserror::Error)]
 pub enum DecodeError {
     #[error("{0}")]
-    Postcard(#[from] ::postcard::Error),
+    Postcard(
+        #[from] ::postcard::DeserializerError<::postcard::UnexpectedEnd, std::convert::Infallible>,
+    ),
     #[error("{0}")]
     Protobuf(#[from] prost::DecodeError),
     #[error("{0} unexpected bytes follow the body")]

@@ -173,7 +173,7 @@ fn a_trunk_is_kept_in_the_encoding() {
 fn vm_spec_without_newer_fields_keeps_its_postcard_bytes() {
     let mut spec = state_of(STATE_1).unwrap().vms.into_values().next().unwrap().spec.base;
     spec.options.oem_strings = vec!["a".into()];
-    let bytes = postcard::to_stdvec(&spec).unwrap();
+    let bytes = postcard::to_vec(&spec).unwrap();
     // The tail is enum variant 2, the default restart policy, the `common` CPU model, and a list of one string.
     assert!(bytes.ends_with(&[2, 0, 0, 1, 1, b'a']), "{bytes:?}");
     assert_eq!(postcard::from_bytes::<VmSpec>(&bytes).unwrap(), spec);

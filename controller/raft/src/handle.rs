@@ -106,7 +106,7 @@ impl RaftHandle {
                     config: Arc::new(config),
                 })
             }
-            Err(fatal) => Err(give_up(&store, StartError::Raft(fatal_text(&fatal))).await),
+            Err(error) => Err(give_up(&store, StartError::Raft(error.to_string())).await),
         }
     }
 

@@ -8,7 +8,7 @@ use bellwether_encoding::{Convert, DecodeError, Stored, check_version, pb};
 use openraft::EntryPayload;
 use openraft::impls::leader_id_std::LeaderId;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderError,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderError,
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::vote::leader_id_std::CommittedLeaderId;
@@ -174,7 +174,50 @@ impl Message for AppendEntriesRequest<TypeConfig> {
     }
 }
 
-impl Message for AppendEntriesResponse<TypeConfig> {
+/// A follower's reply, as every release sends it. It means something only together with its request.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum AppendReply {
+    Success,
+    PartialSuccess(Option<LogId>),
+    Conflict,
+    HigherVote(Vote),
+}
+
+/// The last entry that a follower has if it accepts the whole request.
+pub(crate) fn last_log_id(request: &AppendEntriesRequest<TypeConfig>) -> Option<LogId> {
+    request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id)
+}
+
+impl AppendReply {
+    /// `last` is the [`last_log_id`] of the request.
+    pub(crate) fn of(result: AppendResult<TypeConfig>, last: Option<LogId>) -> Self {
+        match result {
+            Ok(accepted) if accepted == last => Self::Success,
+            Ok(accepted) => Self::PartialSuccess(accepted),
+            Err(AppendError::Conflict { .. }) => Self::Conflict,
+            Err(AppendError::HigherVote(vote)) => Self::HigherVote(vote),
+        }
+    }
+
+    pub(crate) fn result(
+        self,
+        request: &AppendEntriesRequest<TypeConfig>,
+    ) -> Decoded<AppendResult<TypeConfig>> {
+        Ok(match self {
+            Self::Success => Ok(last_log_id(request)),
+            Self::PartialSuccess(accepted) => Ok(accepted),
+            Self::Conflict => {
+                let log_id = request
+                    .prev_log_id
+                    .ok_or(DecodeError::Invalid("conflict at the start of the log"))?;
+                Err(AppendError::Conflict { log_id, hint: None })
+            }
+            Self::HigherVote(vote) => Err(AppendError::HigherVote(vote)),
+        })
+    }
+}
+
+impl Message for AppendReply {
     type Wire = pb::AppendReply;
 
     fn to_wire(&self) -> pb::AppendReply {
@@ -206,12 +249,21 @@ impl Message for VoteRequest<TypeConfig> {
 
     fn to_wire(&self) -> pb::VoteRequest {
         let (vote, last_log_id) = (Some(self.vote.to_wire()), wire_of(self.last_log_id.as_ref()));
-        pb::VoteRequest { vote, last_log_id, leadership_transfer: self.leadership_transfer }
+        pb::VoteRequest {
+            vote,
+            last_log_id,
+            leadership_transfer: self.leadership_transfer_from.is_some(),
+        }
     }
 
     fn from_wire(wire: pb::VoteRequest) -> Decoded<Self> {
         let (vote, last_log_id) = (required(wire.vote)?, optional(wire.last_log_id)?);
-        Ok(Self { vote, last_log_id, leadership_transfer: wire.leadership_transfer })
+        // The message does not say which leader has handed over. The server fills that in.
+        Ok(Self {
+            vote,
+            last_log_id,
+            leadership_transfer_from: wire.leadership_transfer.then_some(vote),
+        })
     }
 }
 

@@ -8,7 +8,7 @@ use bellwether_encoding::Encoding;
 use bellwether_proto::v1::raft_server::{Raft as RaftApi, RaftServer};
 use bellwether_proto::v1::{RaftEnvelope, SnapshotChunk};
 use futures::Stream;
-use openraft::raft::AppendEntriesRequest;
+use openraft::raft::{AppendEntriesRequest, VoteRequest};
 use tokio::sync::Semaphore;
 use tokio_stream::StreamExt;
 use tonic::{Request, Response, Status, Streaming};
@@ -16,7 +16,7 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::codec;
 use crate::config::Limits;
 use crate::machine::StateMachine;
-use crate::messages::Message;
+use crate::messages::{AppendReply, Message, last_log_id};
 use crate::succession::Succession;
 use crate::types::{LogId, Snapshot, SnapshotMeta, TypeConfig, Vote};
 use crate::versions::Release;
@@ -100,8 +100,10 @@ impl RaftApi for RaftService {
         check_consecutive(&request)?;
         let leader = request.vote.leader_id;
         self.succession.note_support(leader.term, leader.voted_for);
+        let last = last_log_id(&request);
+        let result = self.raft.append_entries(request).await;
         let reply =
-            self.answer("append entries", encoding, self.raft.append_entries(request).await)?;
+            self.answer("append entries", encoding, result.map(|it| AppendReply::of(it, last)))?;
         Ok(reply.map(|it| RaftEnvelope {
             term: leader.term,
             quiet_ms: self.succession.quiet_ms(leader.term),
@@ -110,7 +112,13 @@ impl RaftApi for RaftService {
     }
 
     async fn vote(&self, request: Request<RaftEnvelope>) -> Answer {
-        let (encoding, request) = decode("vote", &request.into_inner().payload)?;
+        let (encoding, mut request) =
+            decode::<VoteRequest<TypeConfig>>("vote", &request.into_inner().payload)?;
+        // Any transfer may end the present leader's lease, because no read relies on that lease.
+        if request.leadership_transfer_from.is_some() {
+            request.leadership_transfer_from =
+                self.raft.with_raft_state(|it| *it.vote_ref()).await.ok();
+        }
         self.answer("vote", encoding, self.raft.vote(request).await)
     }
 

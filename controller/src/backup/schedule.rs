@@ -8,7 +8,7 @@ use croner::parser::{CronParser, Seconds, Year};
 use croner::{CivilDateTime, Cron, CronDateTime, CronError, Resolution, Weekday};
 use jiff::civil::DateTime;
 use jiff::tz::{AmbiguousOffset, TimeZone};
-use jiff::{SignedDuration, Timestamp, Zoned};
+use jiff::{SignedDuration, Timestamp, ZonedDateTime};
 
 use crate::base::error::Error;
 
@@ -63,13 +63,14 @@ fn parse(schedule: &str) -> Result<Cron, CronError> {
 
 fn next_after(cron: &Cron, zone: &TimeZone, after_ms: u64) -> Option<u64> {
     let after = Timestamp::from_second(i64::try_from(after_ms / 1_000).ok()?).ok()?;
-    let next = cron.find_next_occurrence(&Local(after.to_zoned(zone.clone())), false).ok()?;
+    let next =
+        cron.find_next_occurrence(&Local(after.to_zoned_datetime(zone.clone())), false).ok()?;
     u64::try_from(next.0.timestamp().as_millisecond()).ok()
 }
 
 /// Adapts this workspace's version of jiff to croner. Croner's own jiff feature would pull in a second version.
 #[derive(Clone)]
-struct Local(Zoned);
+struct Local(ZonedDateTime);
 
 impl CronDateTime for Local {
     fn to_civil(&self) -> CivilDateTime {
@@ -93,7 +94,7 @@ impl CronDateTime for Local {
             [civil.month(), civil.day(), civil.hour(), civil.minute(), civil.second()]
                 .map(|part| i8::try_from(part).unwrap_or(i8::MAX));
         let time = DateTime::new(year, month, day, hour, minute, second, 0).map_err(invalid)?;
-        let time = self.0.time_zone().to_ambiguous_zoned(time);
+        let time = self.0.time_zone().to_ambiguous_zoned_datetime(time);
         let earlier = Self(time.clone().earlier().map_err(invalid)?);
         Ok(match time.offset() {
             AmbiguousOffset::Unambiguous { .. } => Resolution::Single(earlier),

@@ -42,7 +42,7 @@ pub fn completed(mut message: v1::VmSpec, os: &str, newest: Revision) -> Result<
         && spec.is_revised()
         && spec.ext.clock_offset_minutes == 0
     {
-        spec.ext.clock_offset_minutes = jiff::Zoned::now().offset().seconds() / 60;
+        spec.ext.clock_offset_minutes = jiff::ZonedDateTime::now().offset().seconds() / 60;
     }
     Ok(spec)
 }

@@ -2,7 +2,7 @@
 //!
 //! `open` and `ioctl` are variadic in C. On x86-64 their last argument arrives in the same register either way.
 
-use std::ffi::{CStr, c_char, c_int, c_uint, c_ulong, c_void};
+use std::ffi::{CStr, VaList, c_char, c_int, c_uint, c_ulong, c_void};
 
 use crate::error::Errno;
 use crate::ioctl::{self, Request, descriptors};
@@ -21,21 +21,31 @@ fn to_c(result: Result<c_int, Errno>) -> c_int {
 /// # Safety
 /// As for the C function.
 #[unsafe(no_mangle)]
-unsafe extern "C" fn open(path: *const c_char, flags: c_int, mode: c_uint) -> c_int {
-    // SAFETY: the caller passes a C string.
-    if !path.is_null() && unsafe { CStr::from_ptr(path) } == c"/dev/kvm" {
-        return to_c(ioctl::open_device());
-    }
-    // SAFETY: `openat` has the same contract, and reads the mode only if the flags need one.
-    unsafe { libc::openat(libc::AT_FDCWD, path, flags, mode) }
+unsafe extern "C" fn open(path: *const c_char, flags: c_int, mode: ...) -> c_int {
+    // SAFETY: the contract is the same.
+    unsafe { open_path(path, flags, mode) }
 }
 
 /// # Safety
 /// As for the C function.
 #[unsafe(no_mangle)]
-unsafe extern "C" fn open64(path: *const c_char, flags: c_int, mode: c_uint) -> c_int {
+unsafe extern "C" fn open64(path: *const c_char, flags: c_int, mode: ...) -> c_int {
     // SAFETY: the contract is the same.
-    unsafe { open(path, flags, mode) }
+    unsafe { open_path(path, flags, mode) }
+}
+
+/// # Safety
+/// As for the C function `open`.
+unsafe fn open_path(path: *const c_char, flags: c_int, mut rest: VaList<'_>) -> c_int {
+    // SAFETY: the caller passes a C string.
+    if !path.is_null() && unsafe { CStr::from_ptr(path) } == c"/dev/kvm" {
+        return to_c(ioctl::open_device());
+    }
+    let creates = flags & libc::O_CREAT != 0 || flags & libc::O_TMPFILE == libc::O_TMPFILE;
+    // SAFETY: the caller passes a mode with these flags.
+    let mode = if creates { unsafe { rest.next_arg::<c_uint>() } } else { 0 };
+    // SAFETY: `openat` has the same contract.
+    unsafe { libc::openat(libc::AT_FDCWD, path, flags, mode) }
 }
 
 /// # Safety

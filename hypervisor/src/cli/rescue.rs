@@ -84,7 +84,8 @@ mod tests {
         fs::remove_file(&to).unwrap();
         fs::write(&to, "another file").unwrap();
         let pid = rustix::process::getpid().as_raw_nonzero().get();
-        run(RescueArgs { pid, fd: open.as_raw_fd(), to: to.clone() }).unwrap();
+        let code = run(RescueArgs { pid, fd: open.as_raw_fd(), to: to.clone() }).unwrap();
+        assert_eq!(code, ExitCode::SUCCESS);
         assert!(fs::read(&to).unwrap() == content);
         assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
     }

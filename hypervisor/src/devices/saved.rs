@@ -1,9 +1,16 @@
 //! Encodes and decodes each device's saved state as a section of the state file.
 
+use std::convert::Infallible;
+
 use bellwether_statefile::Section;
+use postcard::{DeserializerError, SerializerError, UnexpectedEnd};
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::StateError;
+
+type DecodeError = DeserializerError<UnexpectedEnd, Infallible>;
+/// A decoded value, and the bytes that follow it.
+pub type Taken<'a, T> = Result<(T, &'a [u8]), DecodeError>;
 
 /// A type that holds a device's saved state. Once released, a pair of kind and version never changes its meaning.
 pub trait SavedForm: Serialize + DeserializeOwned {
@@ -12,7 +19,7 @@ pub trait SavedForm: Serialize + DeserializeOwned {
 
     /// Decodes an older version of the saved state, and converts it to this type. Returns `None` for an unknown
     /// version.
-    fn take_earlier(_version: u32, _bytes: &[u8]) -> Option<postcard::Result<(Self, &[u8])>> {
+    fn take_earlier(_version: u32, _bytes: &[u8]) -> Option<Taken<'_, Self>> {
         None
     }
 }
@@ -34,9 +41,9 @@ pub enum SavedError {
     #[error("section {kind} has version {found}; this VMM supports version {known}")]
     Version { kind: String, found: u32, known: u32 },
     #[error("section {kind} cannot be decoded: {source}")]
-    Decode { kind: String, source: postcard::Error },
+    Decode { kind: String, source: DecodeError },
     #[error("section {kind} cannot be encoded: {source}")]
-    Encode { kind: String, source: postcard::Error },
+    Encode { kind: String, source: SerializerError<Infallible, Infallible> },
     #[error("section {kind}: {why}")]
     Mismatch { kind: String, why: StateError },
 }
@@ -57,7 +64,7 @@ pub fn section_name<T: SavedForm>(instance: Option<usize>) -> String {
 /// Encodes a device's saved state as a section of a state file.
 pub fn encode<T: SavedForm>(instance: Option<usize>, state: &T) -> Result<Section, SavedError> {
     let kind = section_name::<T>(instance);
-    match postcard::to_stdvec(state) {
+    match postcard::to_vec(state) {
         Ok(bytes) => Ok(Section { kind, version: T::VERSION, bytes }),
         Err(source) => Err(SavedError::Encode { kind, source }),
     }

@@ -12,7 +12,7 @@ impl Warnings {
     /// Returns whether another warning may be logged, and counts it if so.
     pub fn may_warn(&self) -> bool {
         let more = |given| (given < Self::MAX).then_some(given + 1);
-        self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more).is_ok()
+        self.0.try_update(Ordering::Relaxed, Ordering::Relaxed, more).is_ok()
     }
 }
 

@@ -349,7 +349,7 @@ impl StateFileWriter {
         let take = |tail| Some(place(tail) + length);
         // The closure always returns `Some`, so the update cannot fail.
         let (Ok(tail) | Err(tail)) =
-            self.tail.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take);
+            self.tail.try_update(Ordering::Relaxed, Ordering::Relaxed, take);
         place(tail)
     }
 

@@ -178,8 +178,7 @@ impl Drop for Intruder<'_> {
 }
 
 fn program() -> PathBuf {
-    let test = std::env::current_exe().unwrap();
-    let path = test.ancestors().nth(2).unwrap().join("examples/intruder");
+    let path = bellwether_test_support::built::program("examples/intruder");
     assert!(path.exists(), "{} is missing: build the examples", path.display());
     path
 }

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -121,9 +121,7 @@ pub struct Lab {
 
 /// The path of the stand-in VMM, which cargo builds with the tests.
 pub fn stand_in() -> PathBuf {
-    let own = std::env::current_exe().unwrap();
-    let target = own.parent().and_then(Path::parent).unwrap();
-    let path = target.join("examples/stand_in_vmm");
+    let path = bellwether_test_support::built::program("examples/stand_in_vmm");
     assert!(path.exists(), "{} is missing: build the examples", path.display());
     path
 }

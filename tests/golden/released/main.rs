@@ -10,6 +10,7 @@ mod second;
 mod settings;
 mod third;
 
+use bellwether_test_support::built::program;
 use std::collections::BTreeSet;
 use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt;
@@ -52,11 +53,6 @@ fn with_file_version(record: &[u8], offset: usize, file: &Metadata) -> Vec<u8> {
     }
     record.extend_from_slice(rest);
     record
-}
-
-/// A program of this build. The programs are in the parent of `deps`, the directory of this test's executable.
-fn program(name: &str) -> PathBuf {
-    std::env::current_exe().unwrap().parent().unwrap().with_file_name(name)
 }
 
 fn golden(name: &str) -> PathBuf {

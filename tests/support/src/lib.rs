@@ -2,6 +2,7 @@
 #![forbid(unsafe_code)]
 #![allow(clippy::unwrap_used, reason = "a failure here fails the test")]
 
+pub mod built;
 pub mod guests;
 pub mod loader;
 pub mod minio;

@@ -43,7 +43,7 @@ use serde::de::DeserializeOwned;
 use crate::{Convert, DecodeError, Stored, pb};
 
 fn write<M: Clone, F: Convert<M> + Serialize>(message: &M) -> Option<Vec<u8>> {
-    postcard::to_stdvec(&F::from_wire(message.clone()).ok()?).ok()
+    postcard::to_vec(&F::from_wire(message.clone()).ok()?).ok()
 }
 
 fn read<F: DeserializeOwned>(bytes: &[u8]) -> Result<F, DecodeError> {

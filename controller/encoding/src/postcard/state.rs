@@ -117,7 +117,7 @@ struct Tail {
 
 impl Stored for pb::State {
     fn to_postcard(&self) -> Option<Vec<u8>> {
-        postcard::to_stdvec(&(Head::of(self).ok()?, Tail::of(self).ok()?)).ok()
+        postcard::to_vec(&(Head::of(self).ok()?, Tail::of(self).ok()?)).ok()
     }
 
     fn from_postcard(bytes: &[u8]) -> Result<Self, DecodeError> {

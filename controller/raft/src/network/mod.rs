@@ -15,7 +15,7 @@ use openraft::error::{
 };
 use openraft::network::RPCOption;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
@@ -27,7 +27,7 @@ pub use self::link::{Connect, ConnectError};
 use self::link::{Lease, Link};
 use crate::codec;
 use crate::config::{Limits, Timers};
-use crate::messages::Message;
+use crate::messages::{AppendReply, Message};
 use crate::status::MetricsReceiver;
 use crate::succession::Succession;
 use crate::types::{ControllerNode, Snapshot, TypeConfig, Vote};
@@ -323,21 +323,16 @@ impl RaftNetworkV2<TypeConfig> for Network {
         &mut self,
         mut request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let wanted = request.entries.len();
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         let payload = self.fit(&mut request)?;
         // Allow more time for replication: openraft's timeout is one heartbeat period, and the peer's disk write alone
         // may take that long. Also, a request that arrives but times out is repeated even while heartbeats are paused,
         // which would keep the peer from voting.
         let is_heartbeat = self.lane == Lane::Heartbeat;
         let ttl = if is_heartbeat { option.soft_ttl() } else { self.timers.append_timeout };
-        let answer = self.call(Method::AppendEntries, payload, ttl).await?;
-        match (answer, request.entries.last()) {
-            (AppendEntriesResponse::Success, Some(last)) if request.entries.len() < wanted => {
-                Ok(AppendEntriesResponse::PartialSuccess(Some(last.log_id)))
-            }
-            (answer, _) => Ok(answer),
-        }
+        let reply: AppendReply = self.call(Method::AppendEntries, payload, ttl).await?;
+        // If the request was shortened, openraft sends the rest next.
+        Ok(reply.result(&request).map_err(|error| NetworkError::new(&error))?)
     }
 
     async fn vote(

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use bellwether_encoding::{DecodeError, pb};
-use redb::{ReadTransaction, Table, TableDefinition, TableError, WriteTransaction};
+use redb::{ReadTransaction, ReadableTable, Table, TableDefinition, TableError, WriteTransaction};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::error::StoreError;

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use bellwether_core::{State, version};
 use bellwether_encoding::Encoding;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderError,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, SnapshotResponse, TransferLeaderError, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::storage::RaftLogStorage;
 use openraft::{EntryPayload, RaftLogReader};
@@ -111,7 +111,7 @@ fn assert_message<T: Message + Debug>(name: &str, expected: &T) {
 
 #[tokio::test]
 async fn raft_messages_are_read_and_sent_as_the_release_does() {
-    type Append = AppendEntriesResponse<TypeConfig>;
+    type Append = crate::messages::AppendReply;
     type Transfer = TransferLeaderResponse<TypeConfig>;
     let (snapshot, mut entries) = released_database().await;
     let (vote, higher) = (Vote::new_committed(4, 3), Vote::new(6, 1));
@@ -140,7 +140,7 @@ async fn raft_messages_are_read_and_sent_as_the_release_does() {
     let request = VoteRequest::<TypeConfig> {
         vote: higher,
         last_log_id: id(4, 15),
-        leadership_transfer: true,
+        leadership_transfer_from: Some(higher),
     };
     assert_message("vote-request", &request);
     assert_message("vote-reply", &VoteResponse::<TypeConfig>::new(higher, id(4, 14), true));

@@ -8,7 +8,7 @@ use bellwether_encoding::Encoding;
 use bellwether_proto::v1::raft_client::RaftClient;
 use bellwether_proto::v1::{RaftEnvelope, SnapshotChunk};
 use openraft::network::RPCOption;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest};
+use openraft::raft::{AppendEntriesRequest, SnapshotResponse, VoteRequest};
 use openraft::{RaftNetworkFactory, RaftNetworkV2};
 use tonic::Code;
 use tonic::transport::Channel;
@@ -153,7 +153,7 @@ async fn entries_that_exceed_a_message_are_sent_in_part() {
     };
     let option = RPCOption::new(Duration::from_secs(1));
     let answer = network.append_entries(request, option).await.unwrap();
-    let AppendEntriesResponse::PartialSuccess(Some(last)) = answer else { panic!("{answer}") };
+    let Ok(Some(last)) = answer else { panic!("{answer:?}") };
     assert!(last.index < 999, "{last}");
     let mut status = cluster[1].watch_status();
     let reached = status.wait_for(|status| status.last_log == Some(last.index));

@@ -79,7 +79,7 @@ pub fn spec(
         reply.kept.push(format!("SMBIOS UUID: {uuid}"));
     }
     if source.has_local_clock && devices.hardware.is_pc() {
-        spec.clock_offset_minutes = jiff::Zoned::now().offset().seconds() / 60;
+        spec.clock_offset_minutes = jiff::ZonedDateTime::now().offset().seconds() / 60;
         reply.kept.push("clock: local time, in the time zone of the cluster's leader".into());
     } else if source.has_local_clock {
         reply.differences.push("Its clock shows UTC, and showed local time".into());

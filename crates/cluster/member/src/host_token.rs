@@ -150,6 +150,7 @@ mod tests {
         HostToken {
             ceph: Some(CephOffer { has_default: true, network: "fd00::/64".parse().ok() }),
             cluster: "01890a5d-ac96-774b-bcce-b302099a8057".parse().unwrap(),
+            has_default_on_lun: true,
             controllers: 2,
             storage: "/srv/it's: $(mine)".into(),
             agent_token: "bw1.agent-secret.sum".into(),

@@ -69,7 +69,7 @@ impl Ticket {
     }
 
     pub fn encode(&self) -> io::Result<Vec<u8>> {
-        postcard::to_stdvec(self).map_err(io::Error::other)
+        postcard::to_vec(self).map_err(io::Error::other)
     }
 
     pub fn decode(bytes: &[u8]) -> Option<Self> {
@@ -216,7 +216,7 @@ mod tests {
         assert_eq!(Ticket::decode(&ticket.encode().unwrap()).unwrap().streams, 4);
         let old: (Vec<u8>, Vec<u8>) = postcard::from_bytes(&ticket.encode().unwrap()).unwrap();
         assert_eq!(
-            Ticket::decode(&postcard::to_stdvec(&old).unwrap()),
+            Ticket::decode(&postcard::to_vec(&old).unwrap()),
             Some(Ticket { streams: 1, ..ticket })
         );
     }

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::tz::TimeZone;
-use jiff::{Timestamp, Zoned};
+use jiff::{Timestamp, ZonedDateTime};
 
 use crate::{Error, Manifest, Result, host};
 
@@ -21,7 +21,7 @@ pub struct Retention {
 }
 
 /// Maps a time to a key that is equal for all times in the same period (hour, day, week or month).
-type Period = fn(&Zoned) -> (i16, i16, i8, i32);
+type Period = fn(&ZonedDateTime) -> (i16, i16, i8, i32);
 
 impl Retention {
     /// The backups that are not kept, the oldest first. Each VM ID is treated separately.
@@ -36,7 +36,8 @@ impl Retention {
         let mut expired = Vec::new();
         for mut backups in by_vm.into_values() {
             backups.sort_by_key(|backup| Reverse((backup.order(), &backup.id)));
-            let times: Vec<Zoned> = backups.iter().map(|it| local_time(it.at_ms, zone)).collect();
+            let times: Vec<ZonedDateTime> =
+                backups.iter().map(|it| local_time(it.at_ms, zone)).collect();
             let kept = self.kept(&times);
             expired.extend((0..backups.len()).filter(|n| !kept.contains(n)).map(|n| backups[n]));
         }
@@ -45,7 +46,7 @@ impl Retention {
     }
 
     /// The positions in `times` to keep. `times` is sorted newest first.
-    fn kept(&self, times: &[Zoned]) -> BTreeSet<usize> {
+    fn kept(&self, times: &[ZonedDateTime]) -> BTreeSet<usize> {
         let rules: [(u32, Period); 4] = [
             // The UTC offset distinguishes the repeated hour when daylight saving time ends.
             (self.hourly, |it| (it.year(), it.day_of_year(), it.hour(), it.offset().seconds())),
@@ -68,7 +69,7 @@ impl Retention {
 ///
 /// If a backup is dated later than a newer one, one of the two dates is wrong, and nothing shows which. Its period is
 /// then kept but not counted, so that a wrong date displaces no other period.
-fn newest_of_periods(times: &[Zoned], period: Period, count: usize) -> Vec<usize> {
+fn newest_of_periods(times: &[ZonedDateTime], period: Period, count: usize) -> Vec<usize> {
     let (mut kept, mut counted) = (Vec::new(), BTreeSet::new());
     let mut earliest = Timestamp::MAX;
     for (position, time) in times.iter().enumerate() {
@@ -86,9 +87,9 @@ fn newest_of_periods(times: &[Zoned], period: Period, count: usize) -> Vec<usize
     kept
 }
 
-fn local_time(at_ms: u64, zone: &TimeZone) -> Zoned {
+fn local_time(at_ms: u64, zone: &TimeZone) -> ZonedDateTime {
     let time = i64::try_from(at_ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
-    time.unwrap_or(Timestamp::MAX).to_zoned(zone.clone())
+    time.unwrap_or(Timestamp::MAX).to_zoned_datetime(zone.clone())
 }
 
 /// Looks up an IANA time zone; UTC for an empty name.

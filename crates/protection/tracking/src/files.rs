@@ -106,7 +106,7 @@ pub fn replace_own(
 }
 
 fn frame(record: &impl Serialize) -> io::Result<Vec<u8>> {
-    let body = postcard::to_stdvec(record).map_err(io::Error::other)?;
+    let body = postcard::to_vec(record).map_err(io::Error::other)?;
     let (length, checksum) = (body.len() as u64, xxh3_64(&body));
     Ok([&MAGIC[..], &length.to_le_bytes(), &body, &checksum.to_le_bytes()].concat())
 }

@@ -32,7 +32,7 @@ pub fn receive<T: DeserializeOwned>(socket: &UnixStream) -> io::Result<(T, Vec<O
 }
 
 pub(crate) fn encode(value: &impl Serialize) -> io::Result<Vec<u8>> {
-    postcard::to_stdvec(value).map_err(|error| io::Error::new(ErrorKind::InvalidInput, error))
+    postcard::to_vec(value).map_err(|error| io::Error::new(ErrorKind::InvalidInput, error))
 }
 
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {

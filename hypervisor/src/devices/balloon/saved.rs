@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::devices::saved::SavedForm;
+use crate::devices::saved::{SavedForm, Taken};
 use crate::devices::virtio::engine::EngineV1;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,7 +32,7 @@ impl SavedForm for BalloonV2 {
     const KIND: &'static str = "virtio-balloon";
     const VERSION: u32 = 2;
 
-    fn take_earlier(version: u32, bytes: &[u8]) -> Option<postcard::Result<(Self, &[u8])>> {
+    fn take_earlier(version: u32, bytes: &[u8]) -> Option<Taken<'_, Self>> {
         if version != 1 {
             return None;
         }
@@ -52,7 +52,7 @@ mod tests {
     fn balloon_state_of_version_1_decodes() {
         let engine = EngineV1 { features: 7, is_broken: false, queues: Some(vec![None, None]) };
         let earlier = BalloonV1 { engine: engine.clone(), target_pages: 7, actual_pages: 5 };
-        let bytes = postcard::to_stdvec(&earlier).unwrap();
+        let bytes = postcard::to_vec(&earlier).unwrap();
         let section = Section { kind: "virtio-balloon".into(), version: 1, bytes };
         assert_eq!(
             decode::<BalloonV2>(&section).unwrap(),

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::devices::saved::SavedForm;
+use crate::devices::saved::{SavedForm, Taken};
 use crate::devices::virtio::QueueV1;
 
 /// The disk's size and mode, and the queues that its driver uses. The transport has a separate section.
@@ -48,7 +48,7 @@ impl SavedForm for BlockV2 {
     const KIND: &'static str = "virtio-blk";
     const VERSION: u32 = 2;
 
-    fn take_earlier(version: u32, bytes: &[u8]) -> Option<postcard::Result<(Self, &[u8])>> {
+    fn take_earlier(version: u32, bytes: &[u8]) -> Option<Taken<'_, Self>> {
         if version != 1 {
             return None;
         }

@@ -3,7 +3,7 @@
 use bellwether_types::Mac;
 use serde::{Deserialize, Serialize};
 
-use crate::devices::saved::SavedForm;
+use crate::devices::saved::{SavedForm, Taken};
 use crate::devices::virtio::engine::EngineV1;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,7 +48,7 @@ impl SavedForm for NetV3 {
     const KIND: &'static str = "virtio-net";
     const VERSION: u32 = 3;
 
-    fn take_earlier(version: u32, bytes: &[u8]) -> Option<postcard::Result<(Self, &[u8])>> {
+    fn take_earlier(version: u32, bytes: &[u8]) -> Option<Taken<'_, Self>> {
         match version {
             1 => Some(take::<NetV1>(bytes)),
             2 => Some(take::<NetV2>(bytes)),
@@ -57,7 +57,7 @@ impl SavedForm for NetV3 {
     }
 }
 
-fn take<'a, T>(bytes: &'a [u8]) -> postcard::Result<(NetV3, &'a [u8])>
+fn take<'a, T>(bytes: &'a [u8]) -> Taken<'a, NetV3>
 where
     T: Deserialize<'a> + Into<NetV3>,
 {
@@ -75,7 +75,7 @@ mod tests {
     fn nic_state_of_version_2_decodes() {
         let engine = EngineV1 { features: 7, is_broken: false, queues: Some(vec![None, None]) };
         let earlier = NetV2 { mac: Mac([2; 6]), engine: engine.clone(), pairs: 2 };
-        let bytes = postcard::to_stdvec(&earlier).unwrap();
+        let bytes = postcard::to_vec(&earlier).unwrap();
         let section = Section { kind: "virtio-net.0".into(), version: 2, bytes };
         assert_eq!(
             decode::<NetV3>(&section).unwrap(),

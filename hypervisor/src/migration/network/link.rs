@@ -177,7 +177,7 @@ impl Link {
     }
 
     pub(super) fn queue(&mut self, message: &Message) -> io::Result<()> {
-        let bytes = postcard::to_stdvec(message).map_err(io::Error::other)?;
+        let bytes = postcard::to_vec(message).map_err(io::Error::other)?;
         let length = u32::try_from(bytes.len()).map_err(io::Error::other)?;
         self.write(&[&[MESSAGE][..], &length.to_le_bytes(), &bytes].concat())
     }

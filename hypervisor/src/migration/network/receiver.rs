@@ -343,8 +343,8 @@ mod tests {
     #[test]
     fn a_section_is_encoded_as_in_earlier_releases() {
         let (kind, payload) = ("vcpu".to_owned(), vec![0x80_u8; 300]);
-        let released = postcard::to_stdvec(&(&kind, 1_u32, &payload)).unwrap();
+        let released = postcard::to_vec(&(&kind, 1_u32, &payload)).unwrap();
         let section = WireSection { kind, version: 1, bytes: payload.into() };
-        assert_eq!(postcard::to_stdvec(&section).unwrap(), released);
+        assert_eq!(postcard::to_vec(&section).unwrap(), released);
     }
 }

@@ -8,7 +8,7 @@ use std::io;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use redb::StorageBackend;
+use redb::{BackendError, StorageBackend};
 
 use super::disk::{Change, SECTOR, apply, random};
 
@@ -143,36 +143,37 @@ fn broken() -> io::Error {
 }
 
 impl StorageBackend for Device {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(self.0.lock().current.len() as u64)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let mut inner = self.0.lock();
         if let Some((at, fault)) = inner.fault {
             let gone = matches!(fault, Fault::Forever | Fault::Reads) && inner.operations >= at;
             inner.failed |= gone;
             if gone {
-                return Err(broken());
+                return Err(broken().into());
             }
         }
         let start = offset as usize;
         let end = start + out.len();
-        let bytes = inner.current.get(start..end).ok_or(io::ErrorKind::UnexpectedEof)?;
+        let bytes =
+            inner.current.get(start..end).ok_or(io::Error::from(io::ErrorKind::UnexpectedEof))?;
         out.copy_from_slice(bytes);
         Ok(())
     }
 
-    fn set_len(&self, length: u64) -> io::Result<()> {
-        self.0.lock().change(Change::Length(length))
+    fn set_len(&self, length: u64) -> Result<(), BackendError> {
+        Ok(self.0.lock().change(Change::Length(length))?)
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         let mut inner = self.0.lock();
         let changes = std::mem::take(&mut inner.unflushed);
         if inner.operate().is_some() {
             inner.lost.extend(changes);
-            return Err(broken());
+            return Err(broken().into());
         }
         for change in changes {
             apply(&mut inner.durable, &change);
@@ -180,7 +181,7 @@ impl StorageBackend for Device {
         Ok(())
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.0.lock().change(Change::Write(offset, data.to_vec()))
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
+        Ok(self.0.lock().change(Change::Write(offset, data.to_vec()))?)
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::{Condvar, Mutex};
-use redb::{Database, StorageBackend};
+use redb::{BackendError, Database, StorageBackend};
 
 /// After every this many writes, the disk records a crash image: what a power failure would leave at that moment.
 const CRASH_EVERY: u64 = 3;
@@ -143,27 +143,30 @@ pub fn apply(bytes: &mut Vec<u8>, change: &Change) {
 }
 
 impl StorageBackend for Disk {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(self.0.contents.lock().current.len() as u64)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let contents = self.0.contents.lock();
         let start = offset as usize;
         let end = start + out.len();
-        let bytes = contents.current.get(start..end).ok_or(io::ErrorKind::UnexpectedEof)?;
+        let bytes = contents
+            .current
+            .get(start..end)
+            .ok_or(io::Error::from(io::ErrorKind::UnexpectedEof))?;
         out.copy_from_slice(bytes);
         Ok(())
     }
 
-    fn set_len(&self, length: u64) -> io::Result<()> {
-        self.change(Change::Length(length))
+    fn set_len(&self, length: u64) -> Result<(), BackendError> {
+        Ok(self.change(Change::Length(length))?)
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         self.0.resumed.wait_while(&mut self.0.stalled.lock(), |stalled| *stalled);
         if self.0.failing.load(Ordering::SeqCst) {
-            return Err(io::Error::other("the disk is gone"));
+            return Err(io::Error::other("the disk is gone").into());
         }
         self.0.syncs.fetch_add(1, Ordering::SeqCst);
         let mut contents = self.0.contents.lock();
@@ -173,7 +176,7 @@ impl StorageBackend for Disk {
         Ok(())
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.change(Change::Write(offset, data.to_vec()))
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
+        Ok(self.change(Change::Write(offset, data.to_vec()))?)
     }
 }

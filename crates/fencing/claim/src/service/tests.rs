@@ -77,7 +77,7 @@ impl Runner {
     fn ask<T: DeserializeOwned>(&self, request: Request, disk: Option<&File>) -> io::Result<T> {
         let fds = disk.map(|disk| disk.try_clone().unwrap().into()).into_iter().collect();
         let (reply, _) = self.service.serve(&self.grants, request, fds)?;
-        Ok(postcard::from_bytes(&postcard::to_stdvec(&reply).unwrap()).unwrap())
+        Ok(postcard::from_bytes(&postcard::to_vec(&reply).unwrap()).unwrap())
     }
 
     fn take_as(&self, take: Take, epoch: u64, terms: Terms) -> Claimed {
@@ -173,7 +173,7 @@ fn errors_keep_their_kinds_and_released_locks_are_free() {
 
     let source = io::Error::from_raw_os_error(libc::EIO);
     let failed = ClaimError::Io { operation: "fdatasync", path: "c".into(), source };
-    let sent: ClaimError = postcard::from_bytes(&postcard::to_stdvec(&failed).unwrap()).unwrap();
+    let sent: ClaimError = postcard::from_bytes(&postcard::to_vec(&failed).unwrap()).unwrap();
     assert!(sent.is_eio() && sent.to_string() == failed.to_string());
 }
 

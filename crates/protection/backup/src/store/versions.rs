@@ -194,7 +194,7 @@ fn object_page(root: Node<'_, '_>) -> Option<ObjectPage> {
         objects.push(Object {
             name: decode(field(entry, "Key")?, is_encoded),
             bytes: field(entry, "Size")?.parse().ok()?,
-            modified: SystemTime::from(modified),
+            modified: SystemTime::try_from(modified).ok()?,
         });
     }
     let next = match field(root, "IsTruncated") {
@@ -211,7 +211,7 @@ fn page(root: Node<'_, '_>) -> Option<Page> {
     let version = |entry| {
         let modified = field(entry, "LastModified").and_then(|it| it.parse::<Timestamp>().ok());
         Some(Version {
-            modified: modified.map_or(SystemTime::UNIX_EPOCH, SystemTime::from),
+            modified: modified.and_then(|it| it.try_into().ok()).unwrap_or(SystemTime::UNIX_EPOCH),
             key: decode(field(entry, "Key")?, is_encoded),
             id: field(entry, "VersionId").unwrap_or_default().into(),
             bytes: field(entry, "Size").map_or(Ok(0), str::parse).ok()?,

@@ -133,7 +133,7 @@ fn a_download_cap_that_begins_at_any_read_is_no_damage() {
     let left = reads_left.clone();
     let capped = proxy(Some(server.address), move |head| {
         let is_download = head.starts_with("GET /locked/") && !head.contains("retention=");
-        if is_download && left.fetch_update(SeqCst, SeqCst, |it| it.checked_sub(1)).is_err() {
+        if is_download && left.try_update(SeqCst, SeqCst, |it| it.checked_sub(1)).is_err() {
             Fault::Refuse(403, "AccessDenied")
         } else {
             Fault::None
