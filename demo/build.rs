@@ -5,10 +5,6 @@ use std::error::Error;
 use std::path::PathBuf;
 use std::process::Command;
 
-// Only the emulated KVM needs them; see the manifest.
-use iced_x86 as _;
-use kvm_bindings as _;
-
 fn main() -> Result<(), Box<dyn Error>> {
     for source in ["kvm/Cargo.toml", "kvm/src", "../Cargo.toml", "../Cargo.lock"] {
         println!("cargo::rerun-if-changed={source}");

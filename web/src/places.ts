@@ -148,6 +148,7 @@ export const PLACES: Record<string, string | null> = {
   'site set --quota': 'Sites › {the site} › Edit › Its quota here',
   'site show': 'Sites',
 
+  'storage add': 'Storage › SAN LUNs',
   'storage ceph --help': 'Storage › Ceph',
   'storage ceph add-disk': 'Storage › Ceph › Add to Ceph',
   'storage ceph disks': 'Storage › Ceph',
@@ -157,6 +158,8 @@ export const PLACES: Record<string, string | null> = {
   'storage ceph status': 'Storage › Ceph',
   'storage list': 'Storage',
   'storage luns': 'Storage › SAN LUNs',
+  'storage remove': null,
+  'storage show': 'Storage › {the storage}',
 
   'task cancel': 'Tasks › {the task} › Cancel task',
   'task list': 'Tasks',

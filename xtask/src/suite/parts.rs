@@ -293,6 +293,7 @@ mod tests {
             .flat_map(|rest| {
                 rest.trim_start_matches("--storage ceph ")
                     .trim_start_matches("--storage own ")
+                    .trim_start_matches("--storage lun ")
                     .trim_start_matches("--nodes 1 ")
                     .split(' ')
             })

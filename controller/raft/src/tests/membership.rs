@@ -1,21 +1,23 @@
 //! Changes of membership that were interrupted.
 
-use futures::FutureExt;
-use openraft::ChangeMembers;
+use std::collections::BTreeMap;
+
+use openraft::{EntryPayload, Membership};
 
 use super::cluster::Cluster;
 use crate::RaftStatus;
 use crate::testing::soon;
 
 /// Creates a cluster with two voters, and a third controller whose promotion to voter was interrupted after the first
-/// of the promotion's two log entries.
+/// of the two log entries that earlier releases write for that.
 async fn half_promoted() -> Cluster {
     let mut cluster = Cluster::of(2, |_| {}).await;
     cluster.start(3).await;
     cluster[1].add_learner(3, cluster.members[&3].node.clone()).await.unwrap();
-    let (before, promotion) =
-        (cluster[1].status().last_log, ChangeMembers::AddVoterIds([3].into()));
-    assert!(cluster[1].raft.change_membership(promotion, false).now_or_never().is_none());
+    let nodes = BTreeMap::from([1, 2, 3].map(|id| (id, cluster.members[&id].node.clone())));
+    let joint = Membership::new(vec![[1, 2].into(), [1, 2, 3].into()], nodes).unwrap();
+    let before = cluster[1].status().last_log;
+    cluster[1].raft.append_membership(joint, EntryPayload::Blank, []).await.unwrap();
     let mut watch = cluster[1].watch_status();
     soon("the joint entry", watch.wait_for(|it| it.last_applied > before)).await.unwrap();
     cluster

@@ -1,1 +1,0 @@
-export{M as Create}from"./app-Do7SbQU0.js";

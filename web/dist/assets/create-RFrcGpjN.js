@@ -1,0 +1,1 @@
+export{M as Create}from"./app-DgpIBe1y.js";

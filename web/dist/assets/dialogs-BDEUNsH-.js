@@ -1,1 +1,0 @@
-export{n as CreateNetwork}from"./dialogs-B5P6X4uK.js";

@@ -1,0 +1,1 @@
+export{t as AddGrant}from"./grants-SD0Fv5z6.js";

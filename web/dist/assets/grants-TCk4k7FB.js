@@ -1,1 +1,0 @@
-export{t as AddGrant}from"./grants-C5ww3N5z.js";

@@ -1,0 +1,1 @@
+export{t as Invite}from"./sites-CfNA5Is9.js";

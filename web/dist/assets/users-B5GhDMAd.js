@@ -1,1 +1,0 @@
-export{t as CreateUser}from"./users-C2hWlucB.js";
