@@ -36,10 +36,10 @@ pub fn quick_checks() -> Result<()> {
 /// The Python modules of Ceph and Ansible have no type hints, and need not be installed.
 fn check_python() -> Result<()> {
     for (program, requirement, arguments) in [
-        ("ruff", "ruff>=0.14,<0.15", "check --no-cache"),
+        ("ruff", "ruff>=0.17,<0.18", "check --no-cache"),
         (
             "mypy",
-            "mypy>=1.18,<2",
+            "mypy>=2.5,<3",
             "--strict --explicit-package-bases --ignore-missing-imports --cache-dir=target/tools/mypy",
         ),
     ] {

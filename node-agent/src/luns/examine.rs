@@ -23,8 +23,13 @@ use crate::node::Node;
 /// The smallest LUN. XFS needs 300 MiB.
 pub const BYTES_MIN: u64 = 512 << 20;
 /// The programs that a node needs, with their Debian packages.
-const PROGRAMS: [(&str, &str); 4] =
-    [("ip", "iproute2"), ("nft", "nftables"), ("mkfs.xfs", "xfsprogs"), ("nsenter", "util-linux")];
+const PROGRAMS: [(&str, &str); 5] = [
+    ("ip", "iproute2"),
+    ("mount", "mount"),
+    ("nft", "nftables"),
+    ("mkfs.xfs", "xfsprogs"),
+    ("nsenter", "util-linux"),
+];
 
 /// Checks what a server needs. This also loads its kernel modules, so that a takeover need not.
 pub fn check_host() -> Result<()> {

@@ -2,19 +2,20 @@
 //!
 //! Probing, upkeep and mounting have a thread each, because a mount blocks while its server is away.
 
-use std::ffi::CString;
 use std::fs::DirBuilder;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::process::Command;
 use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use bellwether_ceph::host::command;
 use bellwether_proto::v1;
+use bellwether_types::NodeId;
 use bellwether_types::lun::LunTimes;
 use parking_lot::{Condvar, Mutex};
 use rustix::fs::{major, minor};
-use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
+use rustix::mount::{UnmountFlags, unmount};
 
 use super::devices::HostLun;
 use super::error::{Context, Result, set};
@@ -75,12 +76,13 @@ impl Member {
             known: Mutex::new(Known { config, ..Known::default() }),
             changed: Condvar::new(),
         });
+        let mounter = Launcher::start()?;
         let prober = Prober::new().at("open", "a UDP socket")?;
         let [probing, keeping, mounting] = [(); 3].map(|()| Arc::clone(&member));
         let spawn = |name: &str| thread::Builder::new().name(name.into());
         spawn("lun-probe").spawn(move || probing.probe(&prober)).at("start", "a thread")?;
         spawn("lun-server").spawn(move || keeping.keep_server()).at("start", "a thread")?;
-        spawn("lun-mount").spawn(move || mounting.keep_mount()).at("start", "a thread")?;
+        spawn("lun-mount").spawn(move || mounting.keep_mount(mounter)).at("start", "a thread")?;
         Ok(member)
     }
 
@@ -222,7 +224,7 @@ impl Member {
         }
     }
 
-    fn keep_mount(&self) {
+    fn keep_mount(&self, mut launcher: Launcher) {
         // The settings under which the LUN was last mounted. It can be removed, and added again with others.
         let mut current: Option<v1::LunSettings> = None;
         self.repeat(|lun, _| {
@@ -232,7 +234,11 @@ impl Member {
             let mut outcome = current.as_ref().filter(is_replaced).map_or(Ok(()), remove_all);
             if outcome.is_ok() {
                 current = Some(lun.clone());
-                outcome = if is_gone(lun) { remove_all(lun) } else { self.ensure_mount(lun) };
+                outcome = if is_gone(lun) {
+                    remove_all(lun)
+                } else {
+                    self.ensure_mount(lun, &mut launcher)
+                };
             }
             let problem = outcome.err().map(|it| it.to_string()).unwrap_or_default();
             let is_mounted = is_mounted(lun).unwrap_or(false);
@@ -245,7 +251,7 @@ impl Member {
         });
     }
 
-    fn ensure_mount(&self, lun: &v1::LunSettings) -> Result<()> {
+    fn ensure_mount(&self, lun: &v1::LunSettings, launcher: &mut Launcher) -> Result<()> {
         let network = Network::of(&lun.uuid, &lun.wwid)?;
         network.ensure_client(self.node.id, &lun.network, self.node.address)?;
         if lun.is_removed {
@@ -261,11 +267,7 @@ impl Member {
         let path = &lun.path;
         check_mount_point(path)?;
         DirBuilder::new().recursive(true).mode(0o700).create(path).at("create", path)?;
-        let (server, own) = (network.server(), network.client(self.node.id));
-        let options = format!("vers=4.2,proto=tcp6,hard,sec=sys,addr={server},clientaddr={own}");
-        let options = CString::new(options).map_err(std::io::Error::other).at("mount", path)?;
-        let flags = MountFlags::NODEV | MountFlags::NOSUID;
-        mount(format!("[{server}]:/"), path, "nfs4", flags, &*options).at("mount", path)?;
+        launcher.run(&mount(network, self.node.id, path))?;
         tracing::info!(wwid = lun.wwid, path, "mounted a LUN");
         let device = std::fs::metadata(path).at("examine", path)?.dev();
         set(
@@ -285,6 +287,20 @@ fn is_mounted(lun: &v1::LunSettings) -> Result<bool> {
     let table = bellwether_broker::fs::mount::mount_table().at("read", "the mount table")?;
     let is_it = |line: &str| line.split(' ').nth(4) == Some(&lun.path) && line.contains(&source);
     Ok(table.lines().any(is_it))
+}
+
+/// An NFS client is named after the host name of the process that mounts. Two hosts with one name would cancel each
+/// other's locks, so that process gets a name of its own.
+fn mount(network: Network, node: NodeId, path: &str) -> Command {
+    let (server, own) = (network.server(), network.client(node));
+    let options =
+        format!("nodev,nosuid,vers=4.2,proto=tcp6,hard,sec=sys,addr={server},clientaddr={own}");
+    let mut process = command("unshare");
+    process.args(["--uts", "sh", "-c", r#"echo "$0" >/proc/sys/kernel/hostname && exec "$@""#]);
+    process.arg(format!("bellwether-node-{}", node.0));
+    process.args(["mount", "--internal-only", "--no-canonicalize", "-t", "nfs4", "-o", &options]);
+    process.args([&format!("[{server}]:/"), path]);
+    process
 }
 
 fn remove_mount(lun: &v1::LunSettings) -> Result<()> {

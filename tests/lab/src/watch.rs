@@ -41,6 +41,9 @@ pub struct Vm {
     /// The longest time between two `tick` lines of the guest, across all incarnations, and when that gap ended.
     pub longest_silence: Duration,
     pub silence_ended: Duration,
+    last_record: Option<Duration>,
+    /// The longest time between two acknowledged records.
+    pub longest_stall: Duration,
 }
 
 #[derive(Clone, Default, Debug)]
@@ -88,10 +91,11 @@ impl Watch {
         }
     }
 
-    /// Resets the VM's longest silence, so that only the time from now on counts.
+    /// Resets the VM's longest silence and stall, so that only the time from now on counts.
     pub fn forget_silence(&self, vm_id: &str) {
         if let Some(vm) = self.shared.vms.lock().get_mut(vm_id) {
             vm.longest_silence = Duration::ZERO;
+            vm.longest_stall = Duration::ZERO;
         }
     }
 
@@ -143,9 +147,17 @@ impl Vm {
         }
         match parsed {
             Line::Boot => incarnation.booted = true,
-            Line::Journal(seq) => self.acknowledged = self.acknowledged.max(seq),
+            Line::Journal(seq) => self.record_acknowledgement(seq, now),
             Line::IoError(_) => self.io_errors += 1,
             _ => {}
+        }
+    }
+
+    fn record_acknowledgement(&mut self, seq: u64, now: Duration) {
+        // A console repeats its last lines when the lab agent reattaches.
+        if seq > self.acknowledged {
+            let stall = self.last_record.replace(now).map_or(Duration::ZERO, |last| now - last);
+            (self.acknowledged, self.longest_stall) = (seq, self.longest_stall.max(stall));
         }
     }
 
@@ -207,5 +219,16 @@ mod tests {
         assert_eq!((vm.boots(), vm.acknowledged, vm.io_errors), (1, 7, 1));
         assert_eq!(vm.incarnations[&("node1".to_owned(), 1)].ticks, 2);
         assert_eq!(vm.damage, [bad_disk, fatal]);
+    }
+
+    #[test]
+    fn only_a_new_record_ends_a_stall() {
+        let mut vm = Vm::default();
+        for (second, line) in
+            [(20, "journal 1"), (22, "tick 1"), (25, "journal 1"), (29, "journal 2")]
+        {
+            vm.take("node1", 1, line, Duration::from_secs(second));
+        }
+        assert_eq!(vm.longest_stall, Duration::from_secs(9));
     }
 }

@@ -37,10 +37,15 @@ void test('only a LUN with data is erased, and only if its WWID is typed', () =>
   for (const typed of ['', 'yes', WWID.slice(1)]) assert(!isConfirmed(lun('has_data'), typed));
   assert(isConfirmed(lun('has_data'), `${WWID} `));
   assert(isConfirmed(lun('blank'), ''));
-  const values = { name: 'san', network: ' 10.0.1.0/24', erase: WWID };
+  const values = { name: 'san', isDefault: false, network: ' 10.0.1.0/24', erase: WWID };
   const body = { name: 'san', wwid: WWID, network: '10.0.1.0/24', erase: WWID };
   assert.deepEqual(addRequest(lun('has_data'), values), { route: '/luns', body, isLasting: true });
   assert.deepEqual(addRequest(lun('former_storage'), values).body, { ...body, erase: '' });
+});
+
+void test('a LUN for the default storage is added without a name', () => {
+  const { body } = addRequest(lun('blank'), { name: 'typed earlier', isDefault: true, network: '', erase: '' });
+  assert.deepEqual(body, { name: '', wwid: WWID, network: '', erase: '' });
 });
 
 void test('a storage shows that its LUN is not served, has a problem, or lacks a path', () => {

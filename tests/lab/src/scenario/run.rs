@@ -41,6 +41,8 @@ pub struct VmReport {
     pub vm: String,
     /// The longest time for which the guest printed no `tick` line, since the first fault.
     pub longest_silence_s: f64,
+    /// The longest time for which it had no record acknowledged.
+    pub longest_stall_s: f64,
     pub boots: usize,
     pub records: u64,
     pub acknowledged: u64,
@@ -232,6 +234,7 @@ impl<'a> Runner<'a> {
         let report = VmReport {
             vm: vm.to_owned(),
             longest_silence_s: guest.longest_silence.as_secs_f64(),
+            longest_stall_s: guest.longest_stall.as_secs_f64(),
             boots: guest.boots(),
             records,
             acknowledged,
@@ -269,8 +272,8 @@ impl Report {
         let mut text = format!("{verdict}  {:<24} {:>6.1} s", self.scenario, self.seconds);
         for vm in &self.vms {
             text += &format!(
-                "  {}: silent {:.1} s, {} boots, {} records",
-                vm.vm, vm.longest_silence_s, vm.boots, vm.records
+                "  {}: silent {:.1} s, stalled {:.1} s, {} boots, {} records",
+                vm.vm, vm.longest_silence_s, vm.longest_stall_s, vm.boots, vm.records
             );
         }
         for failover in &self.failovers {
@@ -326,6 +329,7 @@ mod tests {
         let vm = VmReport {
             vm: "web".to_owned(),
             longest_silence_s: 1.0,
+            longest_stall_s: 1.0,
             boots: 2,
             records: 9,
             acknowledged: 9,

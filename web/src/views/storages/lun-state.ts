@@ -15,6 +15,8 @@ export interface Status {
 
 export interface Addition {
   name: string;
+  /** Whether the default storage moves to the LUN, which then needs no name. */
+  isDefault: boolean;
   network: string;
   erase: string;
 }
@@ -60,7 +62,8 @@ export function isConfirmed({ state, wwid }: Lun, erase: string): boolean {
   return state !== 'has_data' || erase.trim() === wwid;
 }
 
-export function addRequest({ state, wwid }: Lun, { name, network, erase }: Addition): LongRequest {
-  const body = { name, wwid, network: network.trim(), erase: state === 'has_data' ? erase.trim() : '' };
+export function addRequest({ state, wwid }: Lun, values: Addition): LongRequest {
+  const erase = state === 'has_data' ? values.erase.trim() : '';
+  const body = { name: values.isDefault ? '' : values.name, wwid, network: values.network.trim(), erase };
   return { route: '/luns', body, isLasting: true };
 }

@@ -7,7 +7,20 @@ import { path } from '../../state/router';
 import { can } from '../../state/session';
 import { toastWarnings } from '../../state/toasts';
 import { startWork } from '../../state/work';
-import { Badge, Button, Card, Empty, Facts, FormDialog, Loaded, Notice, Table, TextField, useForm } from '../../ui';
+import {
+  Badge,
+  Button,
+  Card,
+  Checkbox,
+  Empty,
+  Facts,
+  FormDialog,
+  Loaded,
+  Notice,
+  Table,
+  TextField,
+  useForm,
+} from '../../ui';
 import { dialogItem, rowMenu } from '../shared/actions';
 import { NameField } from '../shared/fields';
 import {
@@ -83,19 +96,26 @@ function List({ luns, problems, edited }: Schema<'ListLunsReply'> & { edited: ()
 }
 
 function Add({ lun, edited }: { lun: Lun; edited: () => void }) {
-  const { values, bind } = useForm({ name: '', network: '', erase: '' });
+  const { values, bind } = useForm({ name: '', isDefault: false, network: '', erase: '' });
   const hasData = lun.state === 'has_data';
-  const then = ({ notes }: Schema<'WorkProgress'>) => {
+  const report = ({ notes }: Schema<'WorkProgress'>) => {
     toastWarnings(notes);
     edited();
   };
+  const then = async (added: Schema<'WorkProgress'>) => {
+    report(added);
+    if (!values.isDefault) return;
+    const body = { path: added.volume?.path ?? '' };
+    await startWork('Move the default storage', { route: '/cluster/move-storage', body }, { then: report });
+  };
+  const title = values.isDefault ? 'Prepare the LUN' : `Add storage ${values.name}`;
   return (
     <FormDialog
       title="Add a LUN as a storage"
       action={hasData ? 'Erase and add' : 'Add'}
       danger={hasData}
       disabled={!isConfirmed(lun, values.erase)}
-      onSubmit={() => startWork(`Add storage ${values.name}`, addRequest(lun, values), { then })}
+      onSubmit={() => startWork(title, addRequest(lun, values), { then })}
     >
       <Facts
         items={[
@@ -110,7 +130,8 @@ function Add({ lun, edited }: { lun: Lun; edited: () => void }) {
           : 'The cluster formats it.'}{' '}
         One node serves it to the others, and another takes over if that one fails.
       </p>
-      <NameField {...bind('name')} />
+      <Checkbox label="Move the default storage to it" hint="Stop all VMs first." {...bind('isDefault')} />
+      {!values.isDefault && <NameField {...bind('name')} />}
       <TextField
         label="Storage network"
         placeholder="10.0.1.0/24"

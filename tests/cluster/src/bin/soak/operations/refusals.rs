@@ -30,6 +30,11 @@ async fn at_own_site(soak: &mut Soak) -> Result<()> {
         ];
         lines.extend(ceph.map(|it| format!("storage ceph {it}")));
     }
+    if soak.release >= V0_4 {
+        // No node sees this LUN.
+        let lun = "--lun 36001405a900000000000000000000000";
+        lines.extend([format!("storage add san {lun}"), format!("storage move default {lun}")]);
+    }
     if soak.release >= V0_4 && vm.is_replicated() {
         // `CheckDeleteVm` must refuse this before the VM is shut down.
         let absent = format!("[[vms]]\nname = \"{}\"\nstate = \"absent\"\n", vm.name);

@@ -1,0 +1,1 @@
+export{n as WhatIf}from"./forecast-BvGA_3RT.js";

@@ -1,1 +1,0 @@
-export{t as AddGrant}from"./grants-SD0Fv5z6.js";

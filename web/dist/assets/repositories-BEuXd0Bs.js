@@ -1,0 +1,1 @@
+export{t as AddRepository}from"./repositories-D6sex54m.js";

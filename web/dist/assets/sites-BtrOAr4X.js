@@ -1,1 +1,0 @@
-export{t as Invite}from"./sites-CfNA5Is9.js";

@@ -1,1 +1,0 @@
-export{t as CreateUser}from"./users-DO1bZZcl.js";

@@ -1,0 +1,1 @@
+export{n as Validation}from"./validation-0AoF0-1K.js";
