@@ -45,7 +45,7 @@ pub fn add_security_headers(headers: &mut HeaderMap) {
 
 /// Sets a header. Does nothing if `value` is not a valid header value.
 pub fn set(response: &mut Response<Body>, name: impl IntoHeaderName, value: &str) {
-    if let Ok(value) = HeaderValue::from_str(value) {
+    if let Ok(value) = HeaderValue::from_bytes(value.as_bytes()) {
         response.headers_mut().insert(name, value);
     }
 }

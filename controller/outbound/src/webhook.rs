@@ -174,7 +174,7 @@ fn parse_headers(lines: &[String]) -> Result<HeaderMap> {
         if RESERVED_HEADERS.contains(&name.as_str()) {
             return Err(Error::Invalid(format!("the header `{name}` cannot be set; leave it out")));
         }
-        headers.append(name, HeaderValue::try_from(value.trim()).map_err(|_| bad())?);
+        headers.append(name, HeaderValue::from_bytes(value.trim().as_bytes()).map_err(|_| bad())?);
     }
     Ok(headers)
 }

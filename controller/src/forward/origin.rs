@@ -88,7 +88,7 @@ pub fn vouch(request: &mut Request<Body>) -> Result<(), Status> {
         }
     }
     for (name, value) in headers {
-        let value = HeaderValue::try_from(value);
+        let value = HeaderValue::from_bytes(value.as_bytes());
         let value = value.map_err(|error| Status::internal(format!("{name}: {error}")))?;
         request.headers_mut().insert(name, value);
     }

@@ -234,10 +234,7 @@ impl Vcpu {
     }
 
     fn write_xsave(&self, bytes: &[u8]) -> Result<(), KvmError> {
-        let words: Vec<u32> = bytes
-            .chunks_exact(4)
-            .map(|word| u32::from_le_bytes([word[0], word[1], word[2], word[3]]))
-            .collect();
+        let words: Vec<u32> = bytes.as_chunks().0.iter().copied().map(u32::from_le_bytes).collect();
         // The kernel reads a whole XSAVE area of *this* host's size, so the buffer must be at least that large.
         let host = self.fd_xsave_words();
         let plain = size_of::<kvm_xsave>() / 4;

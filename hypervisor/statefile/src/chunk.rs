@@ -186,11 +186,11 @@ pub(crate) fn encode_rests(entries: impl Iterator<Item = ChunkEntry>) -> Vec<u8>
 
 /// Decodes a chunk table. A partial entry at the end is dropped, which the caller detects from the count.
 pub(crate) fn decode_table(bytes: &[u8]) -> Vec<ChunkEntry> {
-    let entry = |bytes: &[u8]| {
+    let entry = |bytes: &[u8; CHUNK_ENTRY_SIZE as usize]| {
         let mut decoder = Decoder::new(bytes);
         Some(ChunkEntry { present: decoder.u64()?, checksum: decoder.u64()?, tag_rest: 0 })
     };
-    bytes.chunks_exact(CHUNK_ENTRY_SIZE as usize).filter_map(entry).collect()
+    bytes.as_chunks().0.iter().filter_map(entry).collect()
 }
 
 #[cfg(test)]

@@ -26,7 +26,7 @@ const SOON: Duration = Duration::from_secs(30);
 
 /// The services that are not part of the public API. Their callers are identified by certificates or by sockets.
 const INTERNAL: &str = "Agent Capture Guest HostBackups HostCeph HostCommands HostFiles HostGuests HostNetworks HostUsage Join MemberIdentity Nodes \
-    HostManagedCeph HostFaults MemberDiagnostics UsageFiles \
+    HostManagedCeph HostLuns HostFaults MemberDiagnostics UsageFiles \
     HostRecovery HostScreens HostStandbys Peers Presence Raft SiteLink Vmm VmmStandby VmmUsage HostCheckpoints HostKeys NodeKeys VmmKeys";
 
 /// The callers that are allowed for each RPC. `pool` stands for an administrator of one pool. The table is deliberately

@@ -13,6 +13,7 @@ const INTERNAL: &[&str] = &[
     "Guest",
     "HostBackups",
     "HostCeph",
+    "HostLuns",
     "HostManagedCeph",
     "HostCommands",
     "HostFiles",

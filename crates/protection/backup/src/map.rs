@@ -53,7 +53,8 @@ pub fn read_nodes(
     for_each(REQUESTS, nodes.chunks(NODES_PER_FETCH).enumerate(), |(batch, nodes)| {
         let first = batch * NODES_PER_FETCH;
         let unread = fetcher.fetch(nodes, |position, data| {
-            let children = data.chunks_exact(Blob::BYTES).filter_map(Blob::parse);
+            let (children, _) = data.as_chunks::<{ Blob::BYTES }>();
+            let children = children.iter().filter_map(|it| Blob::parse(it));
             each.lock()(first + position, children.take(FANOUT as usize).collect());
             Ok::<_, Error>(())
         })?;

@@ -75,7 +75,8 @@ impl Table {
     }
 
     pub fn blobs(&self) -> impl Iterator<Item = Blob> {
-        self.rows.chunks_exact(ROW_BYTES).scan(0u32, |end, mut row| {
+        self.rows.as_chunks::<ROW_BYTES>().0.iter().scan(0u32, |end, row| {
+            let mut row = row.as_slice();
             let id = u128::from_le_bytes(take(&mut row)?);
             let (offset, length) = (*end, u32::from_le_bytes(take(&mut row)?));
             *end = offset.checked_add(length)?;

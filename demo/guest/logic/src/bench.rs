@@ -108,8 +108,9 @@ pub fn headers(source: [u8; 6], destination: [u8; 6], frame_bytes: u64) -> [u8; 
     ip[5] = !((sum + (sum >> 16)) as u16);
     // The TCP header: an ACK from and to the discard port (9).
     let tcp = [9, 9, 0, 1, 0, 1, 0x5010, 0xffff, 0, 0];
-    for (bytes, word) in frame[IP_START..].chunks_exact_mut(2).zip(ip.into_iter().chain(tcp)) {
-        bytes.copy_from_slice(&word.to_be_bytes());
+    let (places, _) = frame[IP_START..].as_chunks_mut();
+    for (bytes, word) in places.iter_mut().zip(ip.into_iter().chain(tcp)) {
+        *bytes = word.to_be_bytes();
     }
     all
 }

@@ -114,7 +114,7 @@ impl Balloon {
         let free = total - self.given * PAGE_BYTES;
         let mut bytes = [0; 30];
         let entries = [(TAG_FREE, free), (TAG_TOTAL, total), (TAG_AVAILABLE, free)];
-        for (place, (tag, value)) in bytes.chunks_exact_mut(10).zip(entries) {
+        for (place, (tag, value)) in bytes.as_chunks_mut::<10>().0.iter_mut().zip(entries) {
             place[..2].copy_from_slice(&tag.to_le_bytes());
             place[2..].copy_from_slice(&value.to_le_bytes());
         }

@@ -63,8 +63,8 @@ impl Header {
         let kind = u32::from(STREAM) | u32::from(self.op) << 16;
         let words =
             [self.own_port, self.host_port, self.len, kind, self.flags, self.room, self.passed];
-        for (place, word) in packet[16..].chunks_exact_mut(4).zip(words) {
-            place.copy_from_slice(&word.to_le_bytes());
+        for (place, word) in packet[16..].as_chunks_mut().0.iter_mut().zip(words) {
+            *place = word.to_le_bytes();
         }
     }
 }

@@ -74,7 +74,7 @@ impl Chip {
 
     /// Handles a write to the memory BAR. Only whole registers can be written.
     pub fn write_memory(&mut self, offset: u64, data: &[u8]) {
-        for (at, part) in (offset..).step_by(4).zip(data.chunks_exact(4)) {
+        for (at, part) in (offset..).step_by(4).zip(data.as_chunks::<4>().0) {
             if at & 3 == 0 {
                 self.write(at as u32, to_number(part) as u32);
             }

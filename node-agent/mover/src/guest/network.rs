@@ -178,10 +178,10 @@ impl Configuration {
             let (mut mac, mut name) = ("", "");
             // The values are between the quotes, and each follows its key and operator.
             let parts = Vec::from_iter(line.split('"'));
-            for pair in parts.chunks_exact(2) {
-                match pair[0].replace([',', ' ', '\t'], "").as_str() {
-                    "ATTR{address}==" | "ATTRS{address}==" | "SYSFS{address}==" => mac = pair[1],
-                    "NAME=" | "NAME:=" => name = pair[1],
+            for &[key, value] in parts.as_chunks().0 {
+                match key.replace([',', ' ', '\t'], "").as_str() {
+                    "ATTR{address}==" | "ATTRS{address}==" | "SYSFS{address}==" => mac = value,
+                    "NAME=" | "NAME:=" => name = value,
                     _ => {}
                 }
             }

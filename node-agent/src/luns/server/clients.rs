@@ -8,7 +8,6 @@ use std::io::{self, Read, Write};
 use std::net::SocketAddrV6;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::thread::sleep;
 use std::time::Duration;
 
 use bellwether_claim::ownership::retire_unused_owners;
@@ -17,6 +16,7 @@ use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::{Errno, retry_on_intr};
 
+use super::await_next_poll;
 use super::gate::Gate;
 use super::nfsd::Nfsd;
 use super::records::{Record, Records};
@@ -105,7 +105,7 @@ impl Clients {
         let mut pipe = loop {
             match File::options().read(true).write(true).open(&self.pipe) {
                 Ok(pipe) => break pipe,
-                Err(_) => sleep(Duration::from_millis(10)),
+                Err(_) => await_next_poll(Duration::from_millis(10)),
             }
         };
         bellwether_schedule::be_ordinary();

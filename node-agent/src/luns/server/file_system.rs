@@ -6,7 +6,6 @@ use std::fs::{self, DirBuilder, File};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread::sleep;
 use std::time::Duration;
 
 use bellwether_ceph::host::{command, run};
@@ -14,6 +13,7 @@ use bellwether_proto::v1;
 use bellwether_types::ClusterId;
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 
+use super::await_next_poll;
 use super::host::Host;
 use crate::luns::devices::{HostLun, bytes_of};
 use crate::luns::error::{Context, LunError, Result, set};
@@ -128,7 +128,7 @@ impl FileSystem {
         let mut tried_bytes =
             Superblock::read(&self.device.device()).ok().flatten().map_or(0, |it| it.bytes);
         loop {
-            sleep(RESCAN_INTERVAL);
+            await_next_poll(RESCAN_INTERVAL);
             let grown = HostLun::find(wwid).and_then(|device| {
                 rescan(host, &device)?;
                 // A block of XFS has 4 KiB.

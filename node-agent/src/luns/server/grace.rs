@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::net::{Ipv6Addr, UdpSocket};
 use std::path::{Path, PathBuf};
-use std::thread::sleep;
 use std::time::Duration;
 
 use bellwether_agent_core::grace::Awaited;
@@ -12,6 +11,7 @@ use bellwether_proto::v1;
 use bellwether_types::NodeId;
 use bellwether_types::lun::LunTimes;
 
+use super::await_next_poll;
 use super::clients::Clients;
 use super::gate::{Gate, INTERFACE};
 use super::nfsd::Nfsd;
@@ -51,7 +51,7 @@ impl Grace {
         let mut answered = BTreeSet::new();
         while !gate.is_removed() {
             let Some(opened) = gate.opened() else {
-                sleep(Duration::from_millis(5));
+                await_next_poll(Duration::from_millis(5));
                 continue;
             };
             let awaited = clients.awaited();
@@ -69,7 +69,7 @@ impl Grace {
                 tracing::warn!(%error, "cannot shorten the grace period");
             }
             let pause_ms = if awaited.is_some() { self.times.probe_ms } else { self.times.gate_ms };
-            sleep(Duration::from_millis(pause_ms));
+            await_next_poll(Duration::from_millis(pause_ms));
         }
     }
 

@@ -22,7 +22,7 @@ use std::net::{Ipv6Addr, UdpSocket};
 use std::path::PathBuf;
 use std::process::Command;
 use std::sync::Arc;
-use std::thread::{self, sleep};
+use std::thread;
 use std::time::{Duration, Instant};
 
 use bellwether_ceph::host::command;
@@ -89,8 +89,9 @@ struct Server {
 pub fn main(settings: Settings) -> anyhow::Result<()> {
     let dir = ServerDir(settings.dir);
     let lock = dir.lock_file()?;
-    let is_locked = (0..LOCK_TRIES)
-        .any(|_| lock.try_lock().inspect_err(|_| sleep(Duration::from_millis(10))).is_ok());
+    let is_locked = (0..LOCK_TRIES).any(|_| {
+        lock.try_lock().inspect_err(|_| await_next_poll(Duration::from_millis(10))).is_ok()
+    });
     anyhow::ensure!(is_locked, "the LUN has a server on this host already");
     let config = dir.config()?;
     let (cluster, node) = (settings.cluster, NodeId(settings.node));
@@ -190,7 +191,7 @@ impl Server {
         while Instant::now() < silent_at
             && !paths.is_vacated(self.key).map_err(LunError::Reservation)?
         {
-            sleep(Duration::from_millis(self.times.probe_ms / 8));
+            await_next_poll(Duration::from_millis(self.times.probe_ms / 8));
         }
         paths.take(self.key).map_err(LunError::Reservation)??;
         tracing::info!(wwid = self.lun.wwid, "reserved the LUN");
@@ -253,4 +254,12 @@ impl Server {
 
 fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> Result<()> {
     thread::Builder::new().name(name.into()).spawn(work).map(drop).at("start", "a thread")
+}
+
+#[expect(
+    clippy::disallowed_methods,
+    reason = "neither a LUN nor the kernel announces these changes"
+)]
+fn await_next_poll(pause: Duration) {
+    thread::sleep(pause);
 }

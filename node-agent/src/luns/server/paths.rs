@@ -6,7 +6,6 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use bellwether_claim::{ServerKey, StorageLun};
@@ -16,7 +15,7 @@ use parking_lot::Mutex;
 use super::file_system::FileSystem;
 use super::gate::{Gate, signal_socket};
 use super::host::Host;
-use super::spawn;
+use super::{await_next_poll, spawn};
 use crate::luns::devices::{HostLun, LunPath, is_running};
 use crate::luns::error::{LunError, Result};
 
@@ -91,7 +90,7 @@ impl<'a> PathWatch<'a> {
                             return;
                         }
                     }
-                    sleep(Duration::from_millis(times.probe_ms));
+                    await_next_poll(Duration::from_millis(times.probe_ms));
                 }
             })?;
         }

@@ -35,8 +35,8 @@ impl Block {
             self.0.fill(0);
             return;
         }
-        for (at, word) in (0..).zip(self.0.chunks_exact_mut(8)) {
-            word.copy_from_slice(&word_of(number, generation, at).to_le_bytes());
+        for (at, word) in (0..).zip(self.0.as_chunks_mut().0) {
+            *word = word_of(number, generation, at).to_le_bytes();
         }
     }
 

@@ -84,11 +84,10 @@ impl Watch {
         let Round { lun, reports, .. } = round;
         if lun.is_removed {
             let is_unmounted = !reports.is_empty() && reports.values().all(|it| !it.is_mounted);
-            if lun.server.is_some() && is_unmounted {
-                return Some(round.appoint(None, "it was removed".into()));
-            }
-            if lun.server.is_none() {
-                return None;
+            match (lun.server, is_unmounted) {
+                (None, _) => return None,
+                (Some(_), true) => return Some(round.appoint(None, "it was removed".into())),
+                (Some(_), false) => {}
             }
         }
         // This state is older than the LUN's, as after a recovery.

@@ -37,7 +37,8 @@ fn is_vhd(image: &Image) -> Result<bool, Error> {
 fn is_vhdx(file: &Bounded<'_>) -> Result<bool, Error> {
     let regions = file.read(vhdx::REGION_TABLES[0], vhdx::TABLE_BYTES)?;
     let mut has_parent = false;
-    for region in regions[16..].chunks_exact(32).take(little_endian(&regions[8..12]) as usize) {
+    let (entries, _) = regions[16..].as_chunks::<32>();
+    for region in entries.iter().take(little_endian(&regions[8..12]) as usize) {
         let start = little_endian(&region[16..24]);
         file.require(start, little_endian(&region[24..28]))?;
         if region.starts_with(&vhdx::METADATA_REGION) {

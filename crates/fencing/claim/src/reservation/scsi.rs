@@ -244,8 +244,8 @@ fn registered_keys(data: &[u8]) -> io::Result<Vec<ReservationKey>> {
         keys.get(..u32::from_be_bytes(length) as usize)
     });
     let too_many = || io::Error::other(format!("the LUN has more than {KEYS_MAX} registrations"));
-    let keys = list.ok_or_else(too_many)?.chunks_exact(8).filter_map(<[u8]>::first_chunk);
-    Ok(keys.map(|key| ReservationKey(u64::from_be_bytes(*key))).collect())
+    let (keys, _) = list.ok_or_else(too_many)?.as_chunks();
+    Ok(keys.iter().map(|key| ReservationKey(u64::from_be_bytes(*key))).collect())
 }
 
 #[cfg(test)]

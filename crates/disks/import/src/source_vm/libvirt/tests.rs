@@ -196,7 +196,7 @@ fn other_and_damaged_files_are_errors() {
         ("<network/>".to_owned(), "its root is `network`"),
         ("<domain>".into(), "as XML"),
         (format!("<!DOCTYPE domain [<!ENTITY a 'b'>]>{}", domain("")), "DTD"),
-        (domain(&"<a>".repeat(30_000)), "limit"),
+        (domain(&"<a>".repeat(30_000)), "too many"),
         (domain("<os><type>exe</type></os>"), "container"),
         (domain("<memory unit='EiB'>99</memory>"), "`99 EiB` as `memory`"),
         (domain("<vcpu>0</vcpu>"), "`vcpu`"),
