@@ -43,7 +43,7 @@ pub fn fresh_since_ms(controller: &Controller) -> u64 {
 }
 
 pub async fn poll_nodes(controller: &Arc<Controller>) {
-    for round in 1_u64.. {
+    for round in 1..=u64::MAX {
         let (nodes, interval_ms) = {
             let state = controller.state();
             let online = state.nodes.values().filter(|node| node.is_online());

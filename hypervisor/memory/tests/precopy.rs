@@ -91,7 +91,7 @@ impl Copying {
     fn as_file(ram: Arc<GuestRam>, is_encrypted: bool) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let key = key();
-        let form = Form { key: Some(&key).filter(|_| is_encrypted), rounds: true, packed: false };
+        let form = Form { key: is_encrypted.then_some(&key), rounds: true, packed: false };
         let writer = StateFileWriter::create_as(form, directory.path(), identity(), &ram.regions());
         Self {
             writer: writer.unwrap(),

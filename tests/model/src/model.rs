@@ -56,7 +56,7 @@ impl Protocol {
             epoch,
             task: None,
             agents: [Agent::default(); NODES_MAX],
-            claim: Claim { epoch, holder: Some(node).filter(|_| exact), handed: None },
+            claim: Claim { epoch, holder: exact.then_some(node), handed: None },
             files: Files::default(),
             orders: Default::default(),
             answers: Default::default(),
@@ -68,7 +68,7 @@ impl Protocol {
             phase: Phase::Running,
             locked: exact,
             may_have_run: true,
-            lease: Some(0).filter(|_| !exact),
+            lease: (!exact).then_some(0),
             ..Vmm::preparing(epoch)
         });
         vm
@@ -243,7 +243,7 @@ impl Model for Protocol {
 
     fn init_states(&self) -> Vec<State> {
         let leased = self.config.arbiter == Arbiter::Lease;
-        let node = Node { granted: Some(0).filter(|_| leased), ..Node::default() };
+        let node = Node { granted: leased.then_some(0), ..Node::default() };
         let vms = (0..self.config.vms).map(|_| self.running_vm()).collect();
         let (tasks_left, faults_left) = (self.config.tasks_max, self.config.faults_max);
         vec![State { nodes: [node; NODES_MAX], vms, tasks_left, faults_left }]

@@ -41,7 +41,7 @@ async fn child() {
     let lanes = (0..LANES).map(|lane| {
         let handle = handle.clone();
         async move {
-            for number in 0.. {
+            for number in 0..=u64::MAX {
                 let number = first + lane + number * LANES;
                 handle.propose(command(number)).await.unwrap();
                 println!("\nacknowledged {number}");

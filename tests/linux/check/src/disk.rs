@@ -122,7 +122,7 @@ impl Part {
         for index in 0..self.generations.len() {
             self.write(index)?;
         }
-        for step in 1_u64.. {
+        for step in 1..=u64::MAX {
             let random = mix(self.thread << 48 ^ step);
             let index = (random >> 8) as usize % self.generations.len();
             if random.is_multiple_of(2) {

@@ -76,7 +76,7 @@ fn check_machine() {
         thread::spawn(move || work(seed, &clock, &rounds));
     }
     println!("check: {threads} threads");
-    for tick in 1_u64.. {
+    for tick in 1..=u64::MAX {
         let before = clock.read();
         thread::sleep(TICK);
         let slept = Duration::from_nanos(clock.read() - before);

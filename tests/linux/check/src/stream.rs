@@ -29,7 +29,7 @@ pub fn serve() -> Result<(), String> {
 
 /// Sends until the reader disconnects.
 fn send(mut connection: TcpStream) -> io::Result<()> {
-    for block in 0_u64.. {
+    for block in 0..=u64::MAX {
         connection.write_all(&bytes_of(block))?;
     }
     Ok(())
@@ -55,7 +55,7 @@ pub fn fetch(host: &str) -> Result<(), String> {
 fn check(source: impl Read, report_progress: impl Fn(u64, u64)) -> Result<(), String> {
     let mut source = BufReader::new(source);
     let mut block = vec![0; WORDS * 8];
-    for number in 0_u64.. {
+    for number in 0..=u64::MAX {
         let at = number * block.len() as u64;
         source
             .read_exact(&mut block)

@@ -42,7 +42,7 @@ impl Group {
     fn keep_first_leader_busy(&self) {
         let leader = self.handle(1);
         tokio::spawn(async move {
-            for number in 100.. {
+            for number in 100..=u64::MAX {
                 let write = leader.propose(command(number));
                 let both = async { tokio::join!(write, leader.confirm_leadership()) };
                 // Nothing succeeds without a quorum.
