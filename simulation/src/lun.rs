@@ -54,7 +54,7 @@ struct Server {
     sends_from: Nanos,
 }
 
-/// What a node knows of the LUN. Only `epoch` and `is_appointed` outlast a reboot.
+/// A node's knowledge of the LUN. Only `epoch` and `is_appointed` outlast a reboot.
 #[derive(Default)]
 struct Member {
     epoch: u32,

@@ -35,7 +35,7 @@ pub fn is_storage(device: &Path) -> bool {
 }
 
 impl Superblock {
-    /// Reads past the host's cache, because another host may have written the device.
+    /// Uses direct I/O, because another host may have written the device.
     pub fn read(device: &Path) -> Result<Option<Self>> {
         let direct = OFlags::DIRECT.bits().cast_signed();
         let file =

@@ -12,10 +12,10 @@ use crate::base::agents::{why, within};
 use crate::base::controller::Controller;
 use crate::base::error::Error;
 
-/// What each node has found, by its name.
+/// Each node's findings, by its name.
 pub struct Findings(Vec<(String, Result<Vec<v1::ExaminedLun>, String>)>);
 
-/// What a LUN holds.
+/// The contents of a LUN.
 #[derive(PartialEq, Eq, Debug)]
 pub enum Contents {
     Blank,

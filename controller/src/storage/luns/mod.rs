@@ -34,7 +34,7 @@ use crate::base::pace::Changes;
 const PROBLEM_CHARS_MAX: usize = 300;
 const PATHS_MAX: usize = 32;
 
-/// What the task that adds a LUN allows its server to do.
+/// The permissions that the task which adds a LUN gives its server.
 #[derive(Clone, Copy)]
 struct Formatting {
     may_erase: bool,
@@ -93,7 +93,7 @@ fn reports(controller: &Controller, state: &State, lun: &Lun) -> Reports {
             let down = paths.iter().take(PATHS_MAX).filter(|it| !it.is_up);
             problems.extend(down.map(|it| format!("the path {} is down", it.device)));
         }
-        let heard =
+        let answering_server =
             (report.heard_node != 0).then_some((NodeId(report.heard_node), report.heard_epoch));
         if lun.health.is_served && report.silent_ms > 2 * controller.timing.lease_ms {
             problems.push("the server does not answer; check the storage network".into());
@@ -104,7 +104,7 @@ fn reports(controller: &Controller, state: &State, lun: &Lun) -> Reports {
             paths_up: paths.iter().filter(|it| it.is_up).count(),
             is_able: report.device_problem.is_empty(),
             is_mounted: report.is_mounted,
-            heard,
+            heard: answering_server,
             silent_ms: report.silent_ms,
             starting: server.is_starting.then_some(server.epoch),
             highest_epoch: report.highest_epoch,

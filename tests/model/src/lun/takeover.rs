@@ -63,7 +63,7 @@ struct Key {
     runs: bool,
 }
 
-/// What a server does next.
+/// A server's next step.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash, Debug)]
 enum Step {
     #[default]
@@ -96,7 +96,7 @@ struct Host {
     second_path: Option<Key>,
     /// The key of an ended server whose file system still has writes queued.
     queued: Option<Key>,
-    /// What is left of the gate's two timers.
+    /// The remaining time of the gate's two timers.
     asked_ticks: u8,
     open_ticks: u8,
 }

@@ -59,7 +59,7 @@ impl State {
         found.map(|(name, _)| name)
     }
 
-    /// What messages call a LUN.
+    /// A LUN's name in messages.
     pub fn lun_name(&self, lun: &Lun) -> String {
         match self.storage_on(lun) {
             Some(name) => format!("storage {name}"),
@@ -184,7 +184,7 @@ impl State {
             .collect()
     }
 
-    /// What the loss of a LUN's server would cost, in words.
+    /// The cost of losing a LUN's server, in words.
     pub fn cost_of_losing_server(&self, lun: &Lun) -> String {
         let vms = match self.vms_running_on_lun(lun) {
             0 => "no running VM uses it, and it would be unavailable".to_owned(),

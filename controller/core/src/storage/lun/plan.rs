@@ -44,7 +44,7 @@ pub struct LunReport {
 /// The recent reports of the online nodes.
 pub type Reports = BTreeMap<NodeId, LunReport>;
 
-/// What a round decides from.
+/// The inputs of a round.
 pub struct Round<'a> {
     pub state: &'a State,
     pub lun: &'a Lun,

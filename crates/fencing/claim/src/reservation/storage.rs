@@ -48,7 +48,7 @@ fn epoch_of(key: ReservationKey) -> u32 {
     (key.0 as u32) >> (NODE_BITS + 1)
 }
 
-/// Who has reserved a LUN.
+/// The holder of a LUN's reservation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Holder {
     Nobody,
