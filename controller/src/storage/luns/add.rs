@@ -157,18 +157,21 @@ async fn check(controller: &Controller, name: &str, wanted: &Wanted) -> Result<C
     let Wanted { wwid, path, network, .. } = wanted;
     {
         let state = controller.state();
+        // An earlier attempt has ended before it added the storage. The server refuses data that was not to be erased.
+        let is_unfinished = state.lun(wwid).is_some_and(|it| {
+            state.storage_on(it).is_none() && (&it.path, it.network) == (path, *network)
+        });
+        if !is_unfinished {
+            state.check_new_lun(wwid, path).map_err(refusal)?;
+        }
         if name.is_empty() {
             state.check_default_at_rest().map_err(refusal)?;
         } else {
             state.check_new_storage(name, path).map_err(refusal)?;
         }
-        // An earlier attempt has ended before it added the storage. The server refuses data that was not to be erased.
-        if state.lun(wwid).is_some_and(|it| {
-            state.storage_on(it).is_none() && (&it.path, it.network) == (path, *network)
-        }) {
+        if is_unfinished {
             return Ok(Checked { record: None, may_format: true });
         }
-        state.check_new_lun(wwid, path).map_err(refusal)?;
     }
     let request = v1::ExamineLunsRequest {
         wwid: wwid.clone(),
