@@ -18,20 +18,27 @@ const OVERTIME: Duration = Duration::from_secs(150);
 
 impl Scenario {
     pub fn runs_on(&self, storage: Storage) -> bool {
-        self.lines.iter().all(|line| line.step.needs().is_none_or(|needed| needed == storage))
+        self.lines.iter().all(|line| line.step.works_on(storage))
     }
 }
 
 impl Step {
+    pub(super) fn works_on(&self, storage: Storage) -> bool {
+        match self {
+            Self::PowerOff { host } if host == STORAGE => {
+                matches!(storage, Storage::Nfs | Storage::Lun)
+            }
+            _ => self.needs().is_none_or(|needed| needed == storage),
+        }
+    }
+
     /// The storage that this step requires, if any.
-    pub(super) fn needs(&self) -> Option<Storage> {
+    fn needs(&self) -> Option<Storage> {
         match self {
             Self::ManagedCeph => Some(Storage::Own),
             Self::StorageOnLun => Some(Storage::Lun),
             Self::KillCeph { .. } | Self::HealCeph => Some(Storage::Ceph),
-            Self::PowerOff { host } | Self::Cut { host, .. } if host == STORAGE => {
-                Some(Storage::Nfs)
-            }
+            Self::Cut { host, .. } if host == STORAGE => Some(Storage::Nfs),
             Self::Vm { form: VmForm::OnLun | VmForm::OnMultipathLun, .. }
             | Self::FillStorage
             | Self::RestartNfs

@@ -34,7 +34,7 @@ const KILL_VMMS: &str = "
 impl Runner<'_> {
     pub fn step(&mut self, step: &Step) -> Result<()> {
         let storage = self.lab.storage();
-        let is_possible = step.needs().is_none_or(|needed| needed == storage);
+        let is_possible = step.works_on(storage);
         ensure!(is_possible, "this step does not work with `--storage {}`", storage.name());
         if step.is_outage() {
             self.outages.push(self.lab.timeline.now());
