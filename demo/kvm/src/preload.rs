@@ -1,6 +1,6 @@
 //! The functions of the C library that this library replaces.
 //!
-//! `open` and `ioctl` are variadic in C. On x86-64 their last argument arrives in the same register either way.
+//! `ioctl` is variadic in C. On x86-64 its last argument arrives in the same register either way.
 
 use std::ffi::{CStr, VaList, c_char, c_int, c_uint, c_ulong, c_void};
 
