@@ -57,6 +57,17 @@ pub fn await_online(lab: &mut Lab, count: usize, limit: Duration) -> Result<()> 
     })
 }
 
+/// Waits until every node has mounted the default storage. An agent mounts a LUN only after its node is online.
+pub fn await_default_storage(lab: &Lab, limit: Duration) -> Result<()> {
+    let is_mounted = ["mountpoint", "-q", default_storage(lab)];
+    for node in lab.nodes() {
+        retry(&format!("{node} to mount the storage"), limit, || {
+            lab.exec_ok(&node, &is_mounted, COMMAND).map(Some)
+        })?;
+    }
+    Ok(())
+}
+
 /// Any node on which `bell` can be expected to work.
 pub fn any_well(lab: &mut Lab) -> Result<String> {
     let nodes = lab.nodes();

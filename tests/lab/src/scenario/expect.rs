@@ -18,6 +18,8 @@ use crate::releases;
 /// How long a guest must be quiet to count as silent. It prints a `tick` line every 200 ms, but hosts that share a CPU
 /// occasionally stall for a second.
 const SILENCE: Duration = Duration::from_secs(8);
+/// How many more records of a test guest show that its disk works.
+const NEW_RECORDS: u64 = 5;
 
 impl Runner<'_> {
     pub(super) fn await_tick(&mut self, vm: &str, limit: Duration) -> Result<()> {
@@ -121,7 +123,10 @@ impl Runner<'_> {
             Expectation::Silent { vm, host } => self.silent(vm, &self.name(host)?, within),
             Expectation::NeverRebooted { vm } => self.never_rebooted(vm),
             Expectation::KeepsConnection { vm } => self.keeps_connection(vm, within),
-            Expectation::WritesRecords { vm } => self.writes_records(vm, within),
+            Expectation::WritesRecords { vm } if self.is_debian(vm) => {
+                self.writes_records(vm, within)
+            }
+            Expectation::WritesRecords { vm } => self.extends_journal(vm, within),
             Expectation::RecoveredRecords { vm } => self.recovered_records(vm, within),
             Expectation::Jailed { vm } => self.jailed(vm),
             Expectation::Restarted { vm } => self.restarted(vm, within),
@@ -213,6 +218,20 @@ impl Runner<'_> {
         while self.lab.timeline.now() < end {
             self.await_tick(vm, SILENCE)?;
         }
+        Ok(())
+    }
+
+    /// Waits until the test guest reports further records. Its ticks do not show that, because they continue while its
+    /// disk stalls.
+    fn extends_journal(&self, vm: &str, within: Duration) -> Result<()> {
+        let id = &self.own(vm)?.id;
+        let wanted = self.lab.watch.vm(id).acknowledged + NEW_RECORDS;
+        let has_written = self.lab.watch.wait(id, within, |guest| guest.acknowledged >= wanted);
+        ensure!(
+            has_written,
+            "VM {vm} did not write {NEW_RECORDS} records in {} s",
+            within.as_secs()
+        );
         Ok(())
     }
 

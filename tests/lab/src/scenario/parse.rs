@@ -230,7 +230,7 @@ pub enum Expectation {
     KeepsConnection {
         vm: String,
     },
-    /// The Debian guest sends new records.
+    /// The guest has new records acknowledged.
     WritesRecords {
         vm: String,
     },

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::cloud::CloudState;
 use super::{Line, Scenario, Step, WatchdogBehaviour};
+use crate::ceph::Storage;
 use crate::cluster;
 use crate::failover::{self, Failover};
 use crate::lab::Lab;
@@ -191,6 +192,9 @@ impl<'a> Runner<'a> {
         self.lab.heal_all()?;
         self.undo()?;
         cluster::await_online(self.lab, self.lab.nodes().len(), SETTLE)?;
+        if self.lab.storage() == Storage::Lun {
+            cluster::await_default_storage(self.lab, SETTLE)?;
+        }
         vms.iter().try_for_each(|vm| {
             let done = self.await_tick(vm, SETTLE).and_then(|()| self.settled(vm, SETTLE));
             done.with_context(|| format!("after healing, VM {vm}"))
@@ -313,6 +317,8 @@ impl Step {
                 | Self::Expect { .. }
                 | Self::Watchdog { .. }
                 | Self::Switch { .. }
+                | Self::ManagedCeph
+                | Self::StorageOnLun
                 | Self::StorageObeys
                 | Self::StorageLease { .. }
                 | Self::OwnerFencingOff
