@@ -5,7 +5,7 @@ use std::process::Command;
 use anyhow::{Result, ensure};
 
 use crate::command::{Profile, build_programs, forwarded, guest_cargo, is_installed, run};
-use crate::{apt, bench_ft, bench_vmm, kvm, lab, scale, setup};
+use crate::{apt, bench_ft, bench_san, bench_vmm, kvm, lab, scale, setup};
 
 /// Run, live-migrate and fail over a real VM on a three-node cluster on this machine.
 ///
@@ -276,6 +276,7 @@ pub enum Bench {
         profile: String,
     },
     Migrate(BenchMigrate),
+    San(bench_san::Args),
     Scale(scale::Args),
     Vmm(bench_vmm::Args),
 }
@@ -384,6 +385,7 @@ pub fn bench(which: &Bench) -> Result<()> {
                 &forwarded(&[("json", *json), ("imports", true)], &[("size", size)]),
             );
         }
+        Bench::San(args) => return bench_san::bench(args),
         Bench::Scale(args) => return scale::bench(args),
         Bench::Vmm(args) => return bench_vmm::bench(args),
         Bench::Migrate(args) => args,

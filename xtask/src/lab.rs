@@ -11,7 +11,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, ExitStatus, Stdio};
 
 use anyhow::{Context, Result, bail, ensure};
 
@@ -104,6 +104,28 @@ pub fn run_command(arguments: &[&str]) -> Result<()> {
 /// Runs a lab command, and returns its exit status. If `released` is given, the hosts start with the programs of an
 /// earlier release from that directory.
 pub fn status_with(arguments: &[&str], released: Option<&Path>) -> Result<i32> {
+    let Some(mut lab) = prepare(arguments, released)? else { return Ok(0) };
+    let status = lab.status().context("start bellwether-lab")?;
+    report_broken_promise(status);
+    Ok(status.code().unwrap_or(1))
+}
+
+/// Runs a lab command, and returns its standard output, also if it fails.
+pub fn output_of(arguments: &[&str]) -> Result<Vec<u8>> {
+    let Some(mut lab) = prepare(arguments, None)? else { return Ok(Vec::new()) };
+    let output = lab.stderr(Stdio::inherit()).output().context("start bellwether-lab")?;
+    report_broken_promise(output.status);
+    Ok(output.stdout)
+}
+
+fn report_broken_promise(status: ExitStatus) {
+    if status.code() == Some(UNSAFE_STATUS) {
+        eprintln!("{BROKEN_PROMISE}the lab lost data or ran a VM twice; see above");
+    }
+}
+
+/// Builds what a lab command needs, and returns the process that runs it. Returns `None` if nothing is left to do.
+fn prepare(arguments: &[&str], released: Option<&Path>) -> Result<Option<Command>> {
     let (profile, arguments) = match arguments {
         ["--profile", name, rest @ ..] => {
             let known = Profile::parse(name);
@@ -122,7 +144,7 @@ pub fn status_with(arguments: &[&str], released: Option<&Path>) -> Result<i32> {
         None => bail!("a command is required\n\n{HELP}"),
         Some(&"-h" | &"--help" | &"help") => {
             println!("{HELP}");
-            return Ok(0);
+            return Ok(None);
         }
         Some(command) => *command,
     };
@@ -147,7 +169,7 @@ pub fn status_with(arguments: &[&str], released: Option<&Path>) -> Result<i32> {
         make_layer(&place, profile, released)?;
         if arguments == ["image"] {
             println!("{}", image.display());
-            return Ok(0);
+            return Ok(None);
         }
         lab.env("BELLWETHER_LAB_IMAGE", image);
         if let [TESTS | CLUSTERS, names @ ..] = arguments {
@@ -162,21 +184,15 @@ pub fn status_with(arguments: &[&str], released: Option<&Path>) -> Result<i32> {
     } else {
         build_lab(profile)?
     }
-    let status = lab
-        .args(words)
+    lab.args(words)
         .env("PATH", qemu::search_path()?)
         .env("BELLWETHER_LAB_LAYER", place.join("layer.ext4"))
         .env("BELLWETHER_LAB_DEBIAN_SCRIPT", root().join(RECIPE).join("debian.sh"))
         .env("BELLWETHER_LAB_CEPH_SCRIPT", root().join("tests/lab/ceph.sh"))
         .env("BELLWETHER_LAB_LIBVIRT_SCRIPT", root().join("tests/lab/libvirt/run.sh"))
         .env("BELLWETHER_LAB_DIR", place.join("run"))
-        .env("BELLWETHER_LAB_SCENARIOS", root().join("tests/lab/scenarios"))
-        .status()
-        .context("start bellwether-lab")?;
-    if status.code() == Some(UNSAFE_STATUS) {
-        eprintln!("{BROKEN_PROMISE}the lab lost data or ran a VM twice; see above");
-    }
-    Ok(status.code().unwrap_or(1))
+        .env("BELLWETHER_LAB_SCENARIOS", root().join("tests/lab/scenarios"));
+    Ok(Some(lab))
 }
 
 fn is_help(word: &str) -> bool {

@@ -47,7 +47,8 @@ impl ShellCommand {
 }
 
 impl Runner<'_> {
-    pub(super) fn run_command(&self, command: &ShellCommand) -> Result<()> {
+    /// Returns the command's standard output.
+    pub(super) fn run_command(&self, command: &ShellCommand) -> Result<String> {
         let script = self.expand(&command.words).join(" ");
         let output = match &command.place {
             Place::Vm(vm) => self.login(vm)?.run(self.lab, &script, TIMEOUT)?,
@@ -71,12 +72,13 @@ impl Runner<'_> {
             "it did not print `{}`, but:\n{output}",
             wanted.join(" ")
         );
-        Ok(())
+        Ok(output)
     }
 
     pub(super) fn await_success(&self, command: &ShellCommand, within: Duration) -> Result<()> {
         retry_every(POLL_INTERVAL, "the command to succeed", within, || {
-            self.run_command(command).map(Some)
+            self.run_command(command)?;
+            Ok(Some(()))
         })
     }
 

@@ -85,4 +85,11 @@ mod tests {
         let refused = library.find("power-los").err().unwrap().to_string();
         assert!(refused.contains("power-loss"), "{refused}");
     }
+
+    #[test]
+    fn the_scenarios_of_benchmarks_parse() {
+        for entry in fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("bench")).unwrap() {
+            Scenario::read(&entry.unwrap().path()).unwrap();
+        }
+    }
 }

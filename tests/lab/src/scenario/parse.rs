@@ -299,6 +299,7 @@ impl Step {
         Ok(match &words[..] {
             ["nfs:", rest @ ..] => Self::only(Storage::Nfs, rest)?,
             ["ceph:", rest @ ..] => Self::only(Storage::Ceph, rest)?,
+            ["lun:", rest @ ..] => Self::only(Storage::Lun, rest)?,
             ["vm", vm] => Self::vm(vm, None, VmForm::Ordinary),
             ["vm", vm, "under", "lease"] => Self::vm(vm, None, VmForm::UnderLease),
             ["vm", vm, "on", "a", "lun"] => Self::vm(vm, None, VmForm::OnLun),

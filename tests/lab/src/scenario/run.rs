@@ -35,6 +35,9 @@ pub struct Timing {
     pub seconds: f64,
     /// The seconds from the scenario's first fault to the end of the step.
     pub after_fault: Option<f64>,
+    /// The standard output of a step that runs a shell command.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub output: String,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -82,6 +85,8 @@ pub struct Runner<'a> {
     pub(super) last_event: u64,
     /// The pre-copy rate limit, if this scenario has set one.
     pub(super) pace_mib_s: u32,
+    /// What the current step's shell command has printed.
+    pub(super) output: String,
 }
 
 /// How long the cluster may take to recover after a scenario.
@@ -102,6 +107,7 @@ impl<'a> Runner<'a> {
             outages: Vec::new(),
             last_event: 0,
             pace_mib_s: 0,
+            output: String::new(),
         }
     }
 
@@ -151,6 +157,7 @@ impl<'a> Runner<'a> {
                 step: line.text.clone(),
                 seconds: (now - started).as_secs_f64(),
                 after_fault: self.first_fault.map(|fault| (now - fault).as_secs_f64()),
+                output: std::mem::take(&mut self.output),
             });
             done.with_context(|| format!("line {}, `{}`", line.number, line.text))?;
         }

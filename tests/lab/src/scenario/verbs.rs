@@ -51,7 +51,10 @@ impl Runner<'_> {
             Step::DefaultNetwork => self.default_network(),
             Step::SshKey => cloud::make_ssh_key(self.lab),
             Step::CloudImage { name } => self.cloud_image(name),
-            Step::Run(command) => self.run_command(command),
+            Step::Run(command) => {
+                self.output = self.run_command(command)?;
+                Ok(())
+            }
             Step::Install { release, daemon, host } => {
                 releases::install(self.lab, release, daemon, &self.name(host)?)
             }
