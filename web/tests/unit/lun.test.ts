@@ -25,12 +25,16 @@ function node(...areUp: boolean[]) {
 void test('a LUN that is in use or unusable cannot be added, and says why', () => {
   const states = Object.keys(STATES) as Lun['state'][];
   assert.deepEqual(
-    states.filter((it) => canAdd(lun(it))),
+    states.filter((it) => canAdd(lun(it, 'san'))),
     ['blank', 'former_storage', 'has_data'],
   );
   assert.equal(detailsOf(lun('unusable', 'on n2, it is mounted')), 'On n2, it is mounted');
   assert.equal(detailsOf(lun('storage', 'san')), 'Storage san');
   assert.equal(detailsOf(lun('storage')), 'Mounted without a storage');
+});
+
+void test('a LUN that is mounted without a storage can be added again', () => {
+  assert(canAdd(lun('storage')));
 });
 
 void test('only a LUN with data is erased, and only if its WWID is typed', () => {

@@ -47,7 +47,7 @@ export function WhatIf({ node }: { node?: string }) {
   );
 }
 
-function Verdict({ forecast: { refused, quorum, stuck, moves } }: { forecast: Forecast }) {
+function Verdict({ forecast: { refused, quorum, stuck, moves, storage_notes } }: { forecast: Forecast }) {
   const stranded = stuck.filter((vm) => !vm.before).length;
   if (refused)
     return (
@@ -63,7 +63,9 @@ function Verdict({ forecast: { refused, quorum, stuck, moves } }: { forecast: Fo
     );
   }
   if (stranded > 0) return <Notice tone="warn" title={`${plural(stranded, 'VM')} would find no other node`} />;
-  return <Notice tone="ok" title={moves.length > 0 ? 'Every VM would find another node' : 'No VM would be affected'} />;
+  if (moves.length > 0) return <Notice tone="ok" title="Every VM would find another node" />;
+  // VMs on other nodes stall with a LUN.
+  return <Notice tone="ok" title={storage_notes.length > 0 ? 'No VM would move' : 'No VM would be affected'} />;
 }
 
 export function ForecastView({ forecast }: { forecast: Forecast }) {

@@ -53,8 +53,13 @@ export function detailsOf({ state, detail }: Lun): string {
   return sentence(detail);
 }
 
-export function canAdd({ state }: Lun): boolean {
-  return state === 'blank' || state === 'former_storage' || state === 'has_data';
+/** Whether the nodes have mounted it for a storage that it did not get, as after a refused move of the default one. */
+export function isOnlyMounted({ state, detail }: Lun): boolean {
+  return state === 'storage' && !detail;
+}
+
+export function canAdd(lun: Lun): boolean {
+  return lun.state === 'blank' || lun.state === 'former_storage' || lun.state === 'has_data' || isOnlyMounted(lun);
 }
 
 /** Whether the user has agreed to lose the LUN's data, if it has any. */

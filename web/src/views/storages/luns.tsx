@@ -1,11 +1,11 @@
 import { useState } from 'preact/hooks';
 import { api, ok } from '../../api/client';
 import type { Schema } from '../../api/types';
-import { bytes, quoted, sentence } from '../../format';
+import { bytes, sentence } from '../../format';
 import { useQuery } from '../../state/query';
 import { path } from '../../state/router';
 import { can } from '../../state/session';
-import { toastWarnings } from '../../state/toasts';
+import { toastError, toastWarnings } from '../../state/toasts';
 import { startWork } from '../../state/work';
 import {
   Badge,
@@ -21,7 +21,7 @@ import {
   TextField,
   useForm,
 } from '../../ui';
-import { dialogItem, rowMenu } from '../shared/actions';
+import { confirmItem, dialogItem, rowMenu } from '../shared/actions';
 import { NameField } from '../shared/fields';
 import {
   addRequest,
@@ -29,6 +29,7 @@ import {
   CONDITIONS,
   detailsOf,
   isConfirmed,
+  isOnlyMounted,
   pathsUp,
   STATES,
   type Lun,
@@ -62,13 +63,14 @@ export function Luns({ edits, edited }: { edits: number; edited: () => void }) {
 function List({ luns, problems, edited }: Schema<'ListLunsReply'> & { edited: () => void }) {
   const actions = (lun: Lun) => [
     can('cluster.manage') && canAdd(lun) && dialogItem('Add as a storage', 'plus', <Add lun={lun} edited={edited} />),
+    can('storage.manage') && isOnlyMounted(lun) && removal(lun, edited),
   ];
   return (
     <>
       {problems.length > 0 && (
         <Notice tone="warn" title="Some nodes could not list their LUNs">
           {problems.map((it) => (
-            <p key={it}>{quoted(it)}</p>
+            <p key={it}>{sentence(it)}</p>
           ))}
         </Notice>
       )}
@@ -95,6 +97,21 @@ function List({ luns, problems, edited }: Schema<'ListLunsReply'> & { edited: ()
   );
 }
 
+function removal({ wwid }: Lun, edited: () => void) {
+  return confirmItem({
+    action: 'Remove',
+    subject: `LUN ${wwid}`,
+    consequence: 'All nodes unmount it, and it stays reserved for this cluster. No file is deleted.',
+    run: () => api.DELETE('/storages/{name}', { params: { path: { name: wwid } } }).then(edited),
+  });
+}
+
+function preparation(lun: Lun): string {
+  if (isOnlyMounted(lun)) return 'It is mounted already, and keeps its files. Give the same storage network as before.';
+  if (lun.state === 'former_storage') return 'It was a storage of this cluster, and keeps its files.';
+  return 'The cluster formats it.';
+}
+
 function Add({ lun, edited }: { lun: Lun; edited: () => void }) {
   const { values, bind } = useForm({ name: '', isDefault: false, network: '', erase: '' });
   const hasData = lun.state === 'has_data';
@@ -106,7 +123,11 @@ function Add({ lun, edited }: { lun: Lun; edited: () => void }) {
     report(added);
     if (!values.isDefault) return;
     const body = { path: added.volume?.path ?? '' };
-    await startWork('Move the default storage', { route: '/cluster/move-storage', body }, { then: report });
+    try {
+      await startWork('Move the default storage', { route: '/cluster/move-storage', body }, { then: report });
+    } catch (error) {
+      toastError(error, 'The LUN is mounted, but the default storage was not moved');
+    }
   };
   const title = values.isDefault ? 'Prepare the LUN' : `Add storage ${values.name}`;
   return (
@@ -125,10 +146,7 @@ function Add({ lun, edited }: { lun: Lun; edited: () => void }) {
         ]}
       />
       <p class="muted">
-        {lun.state === 'former_storage'
-          ? 'It was a storage of this cluster, and keeps its files.'
-          : 'The cluster formats it.'}{' '}
-        One node serves it to the others, and another takes over if that one fails.
+        {preparation(lun)} One node serves it to the others, and another takes over if that one fails.
       </p>
       <Checkbox label="Move the default storage to it" hint="Stop all VMs first." {...bind('isDefault')} />
       {!values.isDefault && <NameField {...bind('name')} />}
@@ -155,7 +173,7 @@ export function LunServer({ lun }: { lun: ServedLun }) {
           items={[
             ['WWID', <span class="mono">{lun.wwid}</span>],
             ['Condition', badge(CONDITIONS[lun.condition])],
-            problems.length > 0 && ['Problems', problems.map((it) => <div key={it}>{quoted(it)}</div>)],
+            problems.length > 0 && ['Problems', problems.map((it) => <div key={it}>{sentence(it)}</div>)],
             ['Server', server ? nodeLink(server) : 'None'],
             ['Successors', successors.join(', ') || 'None', 'The other nodes that could serve it now.'],
             !!server && ['If the server is lost', sentence(lun.if_server_lost)],

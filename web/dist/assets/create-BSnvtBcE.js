@@ -1,0 +1,1 @@
+export{M as Create}from"./app-l0f-tDOi.js";

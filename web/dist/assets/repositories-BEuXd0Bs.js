@@ -1,1 +1,0 @@
-export{t as AddRepository}from"./repositories-D6sex54m.js";

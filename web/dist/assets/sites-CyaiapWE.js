@@ -1,1 +1,0 @@
-export{t as Invite}from"./sites-gIYAJTm9.js";

@@ -1,0 +1,1 @@
+export{t as CreateUser}from"./users-9dQv5-JX.js";

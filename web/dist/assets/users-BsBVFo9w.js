@@ -1,1 +1,0 @@
-export{t as CreateUser}from"./users-BMdh67mz.js";

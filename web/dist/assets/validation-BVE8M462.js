@@ -1,1 +1,0 @@
-export{n as Validation}from"./validation-0AoF0-1K.js";
