@@ -33,6 +33,7 @@ import { fillInForms } from './forms.ts';
 import { importFromProxmox, importWarm } from './import.ts';
 import { showsLostHost, showsLostLeader } from './incidents.ts';
 import { showLoad } from './load.ts';
+import { addLuns } from './luns.ts';
 import { FIRST_LOAD_BYTES_MAX } from './measure.ts';
 
 const VM = 'browser-1';
@@ -398,6 +399,7 @@ step('a banner shows for as long as HA is off', async () => {
   await banner.waitFor({ state: 'detached' });
 });
 
+addLuns(browser);
 administer(admin, VM);
 fillInForms(admin);
 doDailyWork(admin, VM);

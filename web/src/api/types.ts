@@ -1,4 +1,4 @@
-import type { components } from './schema';
+import type { components } from './schema.d.ts';
 
 /** A message of the API, by its name in the OpenAPI description. */
 export type Schema<Name extends keyof components['schemas']> = components['schemas'][Name];
