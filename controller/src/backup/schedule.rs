@@ -1,14 +1,11 @@
 //! Cron schedules in a time zone.
 
-use std::cmp::Ordering;
-
 use bellwether_core::backup::{Policy, PolicyJob};
 use bellwether_types::text::excerpt;
 use croner::parser::{CronParser, Seconds, Year};
-use croner::{CivilDateTime, Cron, CronDateTime, CronError, Resolution, Weekday};
-use jiff::civil::DateTime;
-use jiff::tz::{AmbiguousOffset, TimeZone};
-use jiff::{SignedDuration, Timestamp, ZonedDateTime};
+use croner::{Cron, CronError};
+use jiff::Timestamp;
+use jiff::tz::TimeZone;
 
 use crate::base::error::Error;
 
@@ -63,55 +60,8 @@ fn parse(schedule: &str) -> Result<Cron, CronError> {
 
 fn next_after(cron: &Cron, zone: &TimeZone, after_ms: u64) -> Option<u64> {
     let after = Timestamp::from_second(i64::try_from(after_ms / 1_000).ok()?).ok()?;
-    let next =
-        cron.find_next_occurrence(&Local(after.to_zoned_datetime(zone.clone())), false).ok()?;
-    u64::try_from(next.0.timestamp().as_millisecond()).ok()
-}
-
-/// Adapts this workspace's version of jiff to croner. Croner's own jiff feature would pull in a second version.
-#[derive(Clone)]
-struct Local(ZonedDateTime);
-
-impl CronDateTime for Local {
-    fn to_civil(&self) -> CivilDateTime {
-        let (time, part) = (&self.0, |part: i8| u32::from(part.unsigned_abs()));
-        let [month, day, hour, minute, second] =
-            [time.month(), time.day(), time.hour(), time.minute(), time.second()].map(part);
-        CivilDateTime::from_ymd_hms(time.year().into(), month, day, hour, minute, second)
-            .expect("jiff's dates and times are valid")
-    }
-
-    fn civil_weekday(&self) -> Weekday {
-        Weekday::from_days_from_sunday(
-            self.0.weekday().to_sunday_zero_offset().unsigned_abs().into(),
-        )
-    }
-
-    fn resolve_civil(&self, civil: CivilDateTime) -> Result<Resolution<Self>, CronError> {
-        let invalid = |_: jiff::Error| CronError::InvalidDate;
-        let year = i16::try_from(civil.year()).unwrap_or(i16::MAX);
-        let [month, day, hour, minute, second] =
-            [civil.month(), civil.day(), civil.hour(), civil.minute(), civil.second()]
-                .map(|part| i8::try_from(part).unwrap_or(i8::MAX));
-        let time = DateTime::new(year, month, day, hour, minute, second, 0).map_err(invalid)?;
-        let time = self.0.time_zone().to_ambiguous_zoned_datetime(time);
-        let earlier = Self(time.clone().earlier().map_err(invalid)?);
-        Ok(match time.offset() {
-            AmbiguousOffset::Unambiguous { .. } => Resolution::Single(earlier),
-            AmbiguousOffset::Gap { .. } => Resolution::Gap,
-            AmbiguousOffset::Fold { .. } => {
-                Resolution::Ambiguous(earlier, Self(time.later().map_err(invalid)?))
-            }
-        })
-    }
-
-    fn checked_add_seconds(&self, seconds: i64) -> Option<Self> {
-        self.0.checked_add(SignedDuration::from_secs(seconds)).ok().map(Self)
-    }
-
-    fn cmp_instant(&self, other: &Self) -> Ordering {
-        self.0.timestamp().cmp(&other.0.timestamp())
-    }
+    let next = cron.find_next_occurrence(&after.to_zoned_datetime(zone.clone()), false).ok()?;
+    u64::try_from(next.timestamp().as_millisecond()).ok()
 }
 
 #[cfg(test)]
