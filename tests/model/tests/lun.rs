@@ -1,10 +1,10 @@
 //! Checks that the models of a LUN's server satisfy their invariants, reach the states that they are meant to cover, and
 //! expose every injected flaw.
 
-use bellwether_model::fencing::{ONE_GUEST, ONE_WRITER};
+use bellwether_model::fencing::ONE_GUEST;
 use bellwether_model::lun::takeover::Clocks;
 use bellwether_model::lun::{
-    NO_LATE_RECLAIM, NO_LATE_WRITE, ONE_MOUNT, SILENT, grace, owners, takeover,
+    NO_LATE_RECLAIM, NO_LATE_WRITE, NO_READMISSION, ONE_MOUNT, SILENT, grace, owners, takeover,
 };
 use bellwether_model::sites::RECOVERS;
 
@@ -76,12 +76,11 @@ fn every_injected_flaw_in_the_grace_period_is_detected() {
 }
 
 #[test]
-fn a_repeated_change_of_owner_readmits_no_runner_that_started_after_the_restart() {
+fn a_repeated_change_of_owner_readmits_no_runner() {
     use owners::{Flaw, explore};
-    assert_eq!(finds(&explore(None)), (None, vec!["repeated after two runners"]));
-    for flaw in
-        [Flaw::NoRetirement, Flaw::RetiresLate, Flaw::WriteInFlight, Flaw::UsedBeforeRestart]
-    {
-        assert_eq!(finds(&explore(Some(flaw))).0, Some(ONE_WRITER), "{flaw:?}");
+    let outcomes = vec!["a confirmation in use is overwritten", "repeated after two runners"];
+    assert_eq!(finds(&explore(None)), (None, outcomes));
+    for flaw in [Flaw::NoConfirmation, Flaw::ConfirmsAtOnce, Flaw::ConfirmsAnyOwner] {
+        assert_eq!(finds(&explore(Some(flaw))).0, Some(NO_READMISSION), "{flaw:?}");
     }
 }

@@ -16,9 +16,18 @@
 //! successor                                          changes the owner to 42; opens as 42, locks byte 42, writes
 //! ```
 //!
-//! Each new owner is a random uid, so a delayed change of owner never gives the file back to an earlier runner. Not
-//! every server behaves like this, and root squashing, Kerberos and ID mapping prevent it, so a storage must pass the
-//! [`probe`] first.
+//! Not every server behaves like this, and root squashing, Kerberos and ID mapping prevent it, so a storage must pass
+//! the [`probe`] first.
+//!
+//! A change of owner must never give the file back to an earlier runner. Each new owner is a random uid, so a delayed
+//! change cannot. But after a restart of the server, a client repeats a change that was not answered, possibly much
+//! later. So runners use only *confirmed* owners, whose change was answered:
+//!
+//! ```text
+//! chown 42:UNCONFIRMED ---- answered ----> chgrp 42 ----> runners may use 42
+//! ```
+//!
+//! The confirmation names its owner, so repeating it confirms no other.
 //!
 //! A file on CephFS is locked whole, and freed by an eviction. If the claim is there, its owner cannot tell who holds
 //! the disks. The runner then also locks a byte of each disk that depends on the VM and the owner, so that a successor
@@ -30,7 +39,7 @@ use std::fs::{self, File, Permissions};
 use std::io;
 use std::ops::Range;
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt, chown};
+use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 
 use bellwether_broker::fs::Open;
@@ -48,6 +57,9 @@ use crate::ofd::{self, Mode};
 /// The uids that own claims and disks. systemd leaves this range unassigned, and it lies above the uids of jailed
 /// processes.
 pub const OWNERS: Range<u32> = 0x7040_0000..0x7FFE_0000;
+
+/// The group of a file whose owner has yet to be confirmed. It is never drawn as an owner.
+const UNCONFIRMED: u32 = OWNERS.start;
 
 pub(crate) const OWNER_CHANGED: &str =
     "the file's owner was changed, as another node does for a takeover";
@@ -89,7 +101,10 @@ pub fn write_like_a_holder(storage: &Path) -> io::Result<()> {
 }
 
 fn is_locked_by_owner(file: &File) -> io::Result<bool> {
-    let owner = owner_of(file)?;
+    is_locked_as(file, owner_of(file)?)
+}
+
+fn is_locked_as(file: &File, owner: u32) -> io::Result<bool> {
     // A runner that uses fencing by ownership locks only the byte whose offset is the owner's uid. Any other holder
     // locks the whole file, so a lock on byte 0 reveals such a holder.
     Ok(OWNERS.contains(&owner)
@@ -206,39 +221,6 @@ pub fn shut_out(
     })
 }
 
-/// Gives a new owner to each file below `root` whose last change was one of its owner, unless that owner has locked it.
-/// Returns their number. An NFS server calls this on its own file system after a restart, before it grants new locks.
-///
-/// A client repeats a change of owner that the last server did not answer. If a runner took that owner after
-/// the restart, the repetition could let it back in after it was shut out.
-pub fn retire_unused_owners(root: &Path) -> io::Result<usize> {
-    let (mut directories, mut retired) = (vec![root.to_owned()], 0);
-    while let Some(directory) = directories.pop() {
-        // Clients can remove and rename files meanwhile.
-        for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
-            let Ok(found) = entry.metadata() else { continue };
-            let is_changed =
-                (found.ctime(), found.ctime_nsec()) != (found.mtime(), found.mtime_nsec());
-            if found.is_dir() {
-                directories.push(entry.path());
-            } else if found.is_file()
-                && is_changed
-                && OWNERS.contains(&found.uid())
-                && let Ok(file) = File::options()
-                    .read(true)
-                    .custom_flags(libc::O_NONBLOCK | libc::O_NOFOLLOW)
-                    .open(entry.path())
-                && !ofd::is_locked(&file, Mode::Byte(found.uid()))?
-            {
-                change_owner(&file)?;
-                file.sync_all()?;
-                retired += 1;
-            }
-        }
-    }
-    Ok(retired)
-}
-
 /// Opens an `O_PATH` descriptor, which does not open the file at the server.
 pub(crate) fn handle(path: &Path) -> io::Result<File> {
     // `OpenOptions` cannot be used, because it drops `O_PATH` on musl.
@@ -263,7 +245,8 @@ pub(crate) fn open_as(owner: Option<u32>, file: &File, how: Open) -> io::Result<
 /// flushed.
 fn fresh_stat(file: &File) -> io::Result<Statx> {
     let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_FORCE_SYNC;
-    Ok(statx(file, "", flags, StatxFlags::UID | StatxFlags::MODE | StatxFlags::SIZE)?)
+    let mask = StatxFlags::UID | StatxFlags::GID | StatxFlags::MODE | StatxFlags::SIZE;
+    Ok(statx(file, "", flags, mask)?)
 }
 
 pub(crate) fn owner_of(file: &File) -> io::Result<u32> {
@@ -275,26 +258,58 @@ pub(crate) fn is_shut_out(file: &File, owner: Option<u32>) -> io::Result<bool> {
     owner.map_or(Ok(false), |owner| Ok(owner_of(file)? != owner))
 }
 
-/// Returns the uid that owns the file. If that uid is not in [`OWNERS`], the file first gets a new owner from that
-/// range.
+/// A file's owner, as the server has it now.
+pub(crate) struct Owner {
+    pub uid: u32,
+    pub is_confirmed: bool,
+}
+
+impl Owner {
+    pub fn of(file: &File) -> io::Result<Self> {
+        Ok(Self::from_stat(&fresh_stat(file)?))
+    }
+
+    fn from_stat(found: &Statx) -> Self {
+        // Releases 0.2 and 0.3 leave the group alone, and their runners may still use such an owner.
+        let is_from_earlier_release = !OWNERS.contains(&found.stx_gid);
+        let is_confirmed = found.stx_gid == found.stx_uid || is_from_earlier_release;
+        Self { uid: found.stx_uid, is_confirmed }
+    }
+}
+
+/// Returns the uid under which a runner may open the file. The file first gets a new owner, unless its owner is in
+/// [`OWNERS`] and is confirmed or in use.
 pub(crate) fn ensure_owner(file: &File) -> io::Result<u32> {
     let found = fresh_stat(file)?;
-    if !OWNERS.contains(&found.stx_uid) {
+    let owner = Owner::from_stat(&found);
+    if !OWNERS.contains(&owner.uid) {
+        return change_owner(file);
+    }
+    // A late confirmation of an earlier owner can overwrite this one's. That must not shut out a migration's source.
+    if !owner.is_confirmed && !is_locked_as(&open_as(None, file, Open::read())?, owner.uid)? {
         return change_owner(file);
     }
     restrict_mode(file, &found)?;
-    Ok(found.stx_uid)
+    Ok(owner.uid)
 }
 
-fn change_owner(file: &File) -> io::Result<u32> {
+/// Gives the file a new owner, and confirms it.
+pub(crate) fn change_owner(file: &File) -> io::Result<u32> {
     let found = fresh_stat(file)?;
     restrict_mode(file, &found)?;
     let owner = random_owner_other_than(found.stx_uid);
-    chown(path_of(file), Some(owner), None)?;
-    match owner_of(file)? {
-        now if now == owner => Ok(owner),
-        now => Err(io::Error::other(format!("the owner was set to {owner}, but is {now}"))),
+    chown(path_of(file), Some(owner), Some(UNCONFIRMED))?;
+    chown(path_of(file), None, Some(owner))?;
+    let now = fresh_stat(file)?;
+    if now.stx_uid != owner {
+        let now = now.stx_uid;
+        return Err(io::Error::other(format!("the owner was set to {owner}, but is {now}")));
     }
+    if !OWNERS.contains(&now.stx_gid) {
+        let now = now.stx_gid;
+        return Err(io::Error::other(format!("the group was set to {owner}, but is {now}")));
+    }
+    Ok(owner)
 }
 
 /// Makes the file writable by its owner only.
@@ -310,7 +325,7 @@ fn random_owner_other_than(old: u32) -> u32 {
     loop {
         // The first field of a version 4 UUID is all random.
         let owner = OWNERS.start + Uuid::new_v4().as_fields().0 % (OWNERS.end - OWNERS.start);
-        if owner != old {
+        if owner != old && owner != UNCONFIRMED {
             return owner;
         }
     }

@@ -15,3 +15,5 @@ pub const ONE_MOUNT: &str = "one mount";
 pub const SILENT: &str = "a former server is silent";
 /// A host that was dropped from a grace period never reclaims its locks from a later server.
 pub const NO_LATE_RECLAIM: &str = "no late reclaim";
+/// A runner that was shut out of a file never becomes its owner again.
+pub const NO_READMISSION: &str = "no readmission";

@@ -1,25 +1,23 @@
-//! A change of a file's owner that a client repeats after a restart of the server, and `retire_unused_owners`.
+//! Changes of a file's owner that clients repeat after a restart of the server, and their confirmations.
 //!
-//! The client gets no answer to its change, and can repeat it at any time after a restart. Meanwhile two runners take the
-//! file in turn. Each uses the owner that it finds, if nobody has locked that owner's byte.
+//! Each of two clients sets a new owner, and confirms it once that is answered. The server can restart at any time, so
+//! a request can take effect any number of times until it is answered. Meanwhile runners open, lock and release the file.
 
-use crate::fencing::ONE_WRITER;
+use super::NO_READMISSION;
 use crate::sites::search::{Findings, System, search};
 
-/// The owner that the unanswered change sets.
-const REPEATED: u8 = 1;
-const RESTARTS_MAX: u8 = 2;
-const SHUT_OUTS_MAX: u8 = 2;
+/// Client 0 sets the owner 1, and client 1 the owner 2.
+const CLIENTS: usize = 2;
+const RUNNERS_MAX: usize = 3;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Flaw {
-    NoRetirement,
-    /// The server grants new locks before it has retired the owners.
-    RetiresLate,
-    /// A write that passed its check earlier lands after the change, and so hides it.
-    WriteInFlight,
-    /// A runner takes the new owner from the same server that has not answered the change. Retirement cannot help then.
-    UsedBeforeRestart,
+    /// Runners use any owner.
+    NoConfirmation,
+    /// The request that sets an owner also confirms it.
+    ConfirmsAtOnce,
+    /// A confirmation is a flag, which does not name its owner.
+    ConfirmsAnyOwner,
 }
 
 pub fn explore(flaw: Option<Flaw>) -> Findings {
@@ -31,76 +29,50 @@ struct Owners {
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash, Debug)]
-enum Change {
+enum Request {
     #[default]
-    Unsent,
-    /// The present server has applied it, and would recognise a repetition.
-    Unanswered,
-    Repeatable,
-    Answered,
+    Change,
+    Confirmation,
+    Done,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq, Hash, Debug)]
+struct Client {
+    request: Request,
+    has_taken_effect: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 struct Runner {
-    owner: u8,
+    owner: usize,
     has_lock: bool,
+    was_shut_out: bool,
 }
 
 #[derive(Clone, Default, PartialEq, Eq, Hash, Debug)]
 struct State {
-    owner: u8,
-    /// How many random owners have been drawn.
-    drawn: u8,
-    /// Whether the file's last change was one of its owner.
-    is_changed: bool,
-    change: Change,
-    /// In the order of their starts.
+    owner: usize,
+    /// The owner that the file's group confirms.
+    confirmed: Option<usize>,
+    clients: [Client; CLIENTS],
     runners: Vec<Runner>,
-    is_in_grace: bool,
-    must_retire: bool,
-    restarts: u8,
-    shut_outs: u8,
+    has_repeated: bool,
 }
 
 impl State {
-    fn set_owner(&mut self, owner: u8) {
-        self.owner = owner;
-        self.is_changed = true;
-    }
-
-    fn set_random_owner(&mut self) {
-        self.drawn += 1;
-        self.set_owner(REPEATED + self.drawn);
-    }
-
-    fn can_write(&self, runner: &Runner) -> bool {
-        runner.has_lock && runner.owner == self.owner
-    }
-
     fn is_locked(&self) -> bool {
-        self.runners.iter().any(|it| self.can_write(it))
-    }
-
-    fn retire(&mut self) {
-        if std::mem::take(&mut self.must_retire) && self.is_changed && !self.is_locked() {
-            self.set_random_owner();
-        }
+        self.runners.iter().any(|it| it.has_lock && it.owner == self.owner)
     }
 }
 
 #[derive(Clone, Copy, Debug)]
 enum Action {
-    Send,
-    Answer,
-    Start,
-    Write,
-    /// A change of owner that is answered.
-    ShutOut,
-    Restart,
-    /// This runner does not reclaim its lock.
-    Drop(usize),
-    EndGrace,
-    Retire,
+    /// This client's request takes effect, perhaps again.
+    Apply(usize),
+    Answer(usize),
+    Open,
+    Lock(usize),
+    Unlock(usize),
 }
 
 impl Owners {
@@ -108,12 +80,28 @@ impl Owners {
         self.flaw == Some(flaw)
     }
 
-    fn may_start(&self, state: &State) -> bool {
-        let is_unanswered = state.change == Change::Unanswered && state.owner == REPEATED;
-        if is_unanswered && !self.has(Flaw::UsedBeforeRestart) {
-            return false;
+    fn may_open(&self, state: &State) -> bool {
+        state.confirmed == Some(state.owner) || state.is_locked() || self.has(Flaw::NoConfirmation)
+    }
+
+    fn apply(&self, state: &mut State, client: usize) {
+        let owner = client + 1;
+        match state.clients[client].request {
+            Request::Change => {
+                state.owner = owner;
+                state.confirmed = if self.has(Flaw::ConfirmsAtOnce) { Some(owner) } else { None };
+                for runner in &mut state.runners {
+                    runner.was_shut_out |= runner.owner != owner;
+                }
+            }
+            Request::Confirmation if self.has(Flaw::ConfirmsAnyOwner) => {
+                state.confirmed = Some(state.owner);
+            }
+            Request::Confirmation => state.confirmed = Some(owner),
+            Request::Done => return,
         }
-        !state.is_in_grace && !state.is_locked() && state.runners.len() < 2
+        state.has_repeated |= state.clients[client].has_taken_effect;
+        state.clients[client].has_taken_effect = true;
     }
 }
 
@@ -123,7 +111,7 @@ impl System for Owners {
     type Action = Action;
 
     fn initial(&mut self) -> State {
-        State::default()
+        State { confirmed: Some(0), ..State::default() }
     }
 
     fn key(&self, state: &State) -> State {
@@ -131,13 +119,12 @@ impl System for Owners {
     }
 
     fn actions(&self, state: &State) -> Vec<Action> {
-        let mut actions = vec![Action::Send, Action::Answer, Action::Start, Action::Write];
-        actions.extend([Action::ShutOut, Action::Restart]);
-        if state.is_in_grace {
-            actions.push(Action::EndGrace);
-            actions.extend((0..state.runners.len()).map(Action::Drop));
-        } else {
-            actions.push(Action::Retire);
+        let mut actions = vec![Action::Open];
+        for client in 0..CLIENTS {
+            actions.extend([Action::Apply(client), Action::Answer(client)]);
+        }
+        for runner in 0..state.runners.len() {
+            actions.extend([Action::Lock(runner), Action::Unlock(runner)]);
         }
         actions
     }
@@ -145,44 +132,33 @@ impl System for Owners {
     fn next(&mut self, state: &State, action: Action) -> Option<State> {
         let mut next = state.clone();
         match action {
-            Action::Send if matches!(state.change, Change::Unsent | Change::Repeatable) => {
-                next.set_owner(REPEATED);
-                next.change = Change::Unanswered;
+            Action::Apply(client) => self.apply(&mut next, client),
+            Action::Answer(client) if state.clients[client].has_taken_effect => {
+                let request = match state.clients[client].request {
+                    Request::Change => Request::Confirmation,
+                    Request::Confirmation | Request::Done => Request::Done,
+                };
+                next.clients[client] = Client { request, has_taken_effect: false };
             }
-            Action::Answer if state.change == Change::Unanswered => next.change = Change::Answered,
-            Action::Start if self.may_start(state) => {
-                next.runners.push(Runner { owner: state.owner, has_lock: true });
+            Action::Open if state.runners.len() < RUNNERS_MAX && self.may_open(state) => {
+                let runner = Runner { owner: state.owner, has_lock: false, was_shut_out: false };
+                next.runners.push(runner);
             }
-            Action::Write if state.is_locked() || self.has(Flaw::WriteInFlight) => {
-                next.is_changed = false;
+            Action::Lock(runner)
+                if state.runners[runner].owner == state.owner && !state.is_locked() =>
+            {
+                next.runners[runner].has_lock = true;
             }
-            Action::ShutOut if state.shut_outs < SHUT_OUTS_MAX => {
-                next.shut_outs += 1;
-                next.set_random_owner();
-            }
-            Action::Restart if state.restarts < RESTARTS_MAX => {
-                next.restarts += 1;
-                next.is_in_grace = true;
-                next.must_retire = !self.has(Flaw::NoRetirement);
-                if state.change == Change::Unanswered {
-                    next.change = Change::Repeatable;
-                }
-            }
-            Action::Drop(runner) => next.runners[runner].has_lock = false,
-            Action::EndGrace => {
-                next.is_in_grace = false;
-                if !self.has(Flaw::RetiresLate) {
-                    next.retire();
-                }
-            }
-            Action::Retire => next.retire(),
+            Action::Unlock(runner) => next.runners[runner].has_lock = false,
             _ => return None,
         }
         Some(next)
     }
 
     fn broken(&self, state: &State) -> Option<&'static str> {
-        (state.runners.len() == 2 && state.can_write(&state.runners[0])).then_some(ONE_WRITER)
+        let is_readmitted =
+            state.runners.iter().any(|it| it.was_shut_out && it.owner == state.owner);
+        is_readmitted.then_some(NO_READMISSION)
     }
 
     fn helps(&self, _: Action) -> bool {
@@ -190,13 +166,15 @@ impl System for Owners {
     }
 
     fn is_at_rest(&self, state: &State) -> bool {
-        !state.is_in_grace
+        state.clients.iter().all(|it| it.request == Request::Done)
     }
 
     fn outcome(&self, state: &State) -> Option<&'static str> {
-        let was_retired = state.drawn > state.shut_outs;
-        let is_repeated = was_retired && state.owner == REPEATED && state.runners.len() == 2;
-        is_repeated.then_some("repeated after two runners")
+        if state.is_locked() && state.confirmed != Some(state.owner) {
+            return Some("a confirmation in use is overwritten");
+        }
+        let shut_out = state.runners.iter().filter(|it| it.was_shut_out).count();
+        (state.has_repeated && shut_out == 2).then_some("repeated after two runners")
     }
 
     fn describe(&self, state: &State) -> String {

@@ -10,7 +10,7 @@ use uuid::Uuid;
 
 use super::error::{ClaimError, io_error};
 use crate::ofd::{self, Mode};
-use crate::ownership::{self, OWNER_CHANGED, OWNERS};
+use crate::ownership::{self, OWNER_CHANGED, OWNERS, Owner};
 use crate::record::{self, ClaimRecord, FILE_LENGTH, Slot};
 
 /// The most attempts to lock a claim file. An attempt is repeated if another process removes the file or changes its
@@ -76,8 +76,18 @@ pub(super) fn lock_existing(path: &Path, access: Access) -> Result<Option<ClaimF
         }
         // Check that the file was not replaced or given a new owner meanwhile. The lock excludes the next contender
         // only if that contender opens the same file and locks the same byte.
-        let is_shut_out = ownership::is_shut_out(&file, owner).map_err(io_error("stat", path))?;
-        if !is_shut_out && still_named(path, &file).map_err(io_error("stat", path))? {
+        if let Some(opened_as) = owner {
+            let present = Owner::of(&file).map_err(io_error("stat", path))?;
+            if present.uid != opened_as {
+                continue;
+            }
+            if access == Access::CurrentOwner && !present.is_confirmed {
+                // The lock shows that no runner uses this owner.
+                ownership::change_owner(&file).map_err(io_error("changing the owner", path))?;
+                continue;
+            }
+        }
+        if still_named(path, &file).map_err(io_error("stat", path))? {
             return Ok(Some(ClaimFile { file, owner }));
         }
     }

@@ -2,7 +2,7 @@
 //! same locks as NFS but does not refuse writes after a change of owner.
 
 use std::fs::{self, Permissions};
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 
 use bellwether_broker::DiskGrant;
 use bellwether_types::{BootId, FencingMethod, NodeId, PausePromise, VmId};
@@ -58,6 +58,16 @@ impl Storage {
     fn shut_out(&self) {
         let (storages, disks) = ([self.root.path().to_owned()], [self.disk.clone()]);
         ownership::shut_out(&storages, &self.claim, &disks).unwrap();
+    }
+
+    /// Changes the owner or the group of both files, as a client's request would.
+    fn chown(&self, uid: Option<u32>, gid: Option<u32>) {
+        chown(&self.claim, uid, gid).unwrap();
+        chown(&self.disk, uid, gid).unwrap();
+    }
+
+    fn owners(&self) -> [u32; 2] {
+        [&self.claim, &self.disk].map(|path| fs::metadata(path).unwrap().uid())
     }
 
     fn promise(&self) -> Option<PausePromise> {
@@ -201,6 +211,60 @@ fn a_successor_takes_over_while_the_runner_that_it_shut_out_keeps_its_locks() {
     assert_eq!(storage.runner(4, true).run(&storage).0.predecessor, Some(WITHIN_LEASE));
     assert!(matches!(old.change(Change::Renew, TERMS).unwrap(), Err(ClaimError::ShutOut { .. })));
     assert!(old.ask::<bool>(Request::IsShutOut, Some(&old_disk)).unwrap());
+}
+
+#[test]
+fn a_repeated_change_of_owner_readmits_no_runner() {
+    let Some(storage) = Storage::as_root() else { return };
+    let (first, second) = (storage.runner(3, true), storage.runner(4, true));
+    first.run(&storage);
+    let unanswered = || storage.chown(Some(OWNERS.start + 7), Some(OWNERS.start));
+    unanswered();
+    let (_, disk) = second.run(&storage);
+    storage.shut_out();
+    storage.runner(5, true).run(&storage);
+
+    unanswered();
+    assert!(second.ask::<bool>(Request::IsShutOut, Some(&disk)).unwrap());
+    let renewed = second.change(Change::Renew, TERMS).unwrap();
+    assert!(matches!(renewed, Err(ClaimError::ShutOut { .. })));
+}
+
+#[test]
+fn a_repeated_confirmation_confirms_no_other_owner() {
+    let Some(storage) = Storage::as_root() else { return };
+    storage.runner(3, true).run(&storage);
+    let unconfirmed = OWNERS.start + 7;
+    storage.chown(Some(unconfirmed), Some(OWNERS.start));
+    storage.chown(None, Some(OWNERS.start + 6));
+    storage.runner(4, true).run(&storage);
+    assert!(!storage.owners().contains(&unconfirmed));
+}
+
+#[test]
+fn a_repeated_confirmation_does_not_make_a_migration_shut_out_its_source() {
+    let Some(storage) = Storage::as_root() else { return };
+    let (source, destination) = (storage.runner(3, true), storage.runner(4, true));
+    let _running = source.run(&storage);
+    let before = storage.owners();
+    storage.chown(None, Some(OWNERS.start + 6));
+    destination.open(&storage.disk, 0).unwrap();
+    assert!(matches!(destination.take(), Err(ClaimError::Held { .. })));
+    assert_eq!(storage.owners(), before);
+}
+
+#[test]
+fn a_start_keeps_a_confirmed_owner_and_one_from_an_earlier_release() {
+    let Some(storage) = Storage::as_root() else { return };
+    storage.runner(3, true).run(&storage);
+    storage.shut_out();
+    let confirmed = storage.owners();
+    storage.runner(4, true).run(&storage);
+    assert_eq!(storage.owners(), confirmed);
+
+    storage.chown(Some(OWNERS.start + 7), Some(0));
+    storage.runner(5, true).run(&storage);
+    assert_eq!(storage.owners(), [OWNERS.start + 7; 2]);
 }
 
 #[test]
