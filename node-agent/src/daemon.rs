@@ -24,11 +24,13 @@ pub fn uses_systemd(settings: &AgentConfig) -> bool {
     settings.guests_group.is_some() && Path::new("/run/systemd/system").is_dir()
 }
 
-/// The command that starts a daemon's unit. `name` is part of the unit's.
-pub fn unit(name: &str, daemon: &Command) -> Command {
+/// The command that starts a daemon's unit. `name` is part of the unit's. `properties` add to the usual ones.
+pub fn unit(name: &str, properties: &[&str], daemon: &Command) -> Command {
     let mut start = command("systemd-run");
     start.args([&format!("--unit=bellwether-{name}.service"), "--collect"]);
-    start.args(UNIT_PROPERTIES.map(|it| format!("--property={it}")));
+    for property in UNIT_PROPERTIES.iter().chain(properties) {
+        start.arg(format!("--property={property}"));
+    }
     for (variable, value) in daemon.get_envs() {
         let value = value.unwrap_or_default().display();
         start.arg(format!("--setenv={}={value}", variable.display()));
@@ -40,7 +42,7 @@ pub fn unit(name: &str, daemon: &Command) -> Command {
 /// Blocks. Call it within the async runtime, which reaps a plain process.
 pub fn start(settings: &AgentConfig, name: &str, mut daemon: Command) -> Result<()> {
     if uses_systemd(settings) {
-        return run(&mut unit(name, &daemon)).map(drop);
+        return run(&mut unit(name, &[], &daemon)).map(drop);
     }
     let program = daemon.get_program().to_owned();
     daemon.process_group(0).stdout(Stdio::null()).stderr(Stdio::null());

@@ -26,6 +26,12 @@ impl LunPath {
     }
 }
 
+#[derive(PartialEq, Eq, Debug)]
+pub struct PartitionMap {
+    pub name: String,
+    pub device: PathBuf,
+}
+
 #[derive(Clone, Default, Debug)]
 pub struct HostLun {
     pub paths: Vec<LunPath>,
@@ -77,6 +83,21 @@ impl HostLun {
 
     pub fn map_name(&self) -> Option<String> {
         self.map.as_ref().map(|it| attribute(it, "dm/name"))
+    }
+
+    /// The devices that kpartx has made of the partitions of the multipath device. They keep it busy even if nothing
+    /// uses them.
+    pub fn partition_maps(&self) -> Vec<PartitionMap> {
+        let Some(map) = &self.map else { return Vec::new() };
+        let mut partitions = Vec::new();
+        for holder in entries(&map.join("holders")) {
+            let uuid = attribute(&holder, "dm/uuid");
+            if uuid.starts_with("part") && uuid.contains("-mpath-") {
+                let device = Path::new("/dev").join(name_of(&holder));
+                partitions.push(PartitionMap { name: attribute(&holder, "dm/name"), device });
+            }
+        }
+        partitions
     }
 
     pub fn bytes(&self) -> u64 {
@@ -178,6 +199,12 @@ mod tests {
         lun.check_reachable(true).unwrap();
         assert_eq!((lun.device(), lun.paths_up().len()), ("/dev/dm-3".into(), 1));
         assert_eq!(lun.describe("n1").device, "/dev/mapper/mpatha");
+
+        put("dm-3/holders/dm-4/dm/uuid", "part1-mpath-36001405000000001");
+        put("dm-3/holders/dm-4/dm/name", "mpatha-part1");
+        put("dm-3/holders/dm-5/dm/uuid", "LVM-part1-mpath-");
+        let partition = PartitionMap { name: "mpatha-part1".into(), device: "/dev/dm-4".into() };
+        assert_eq!(lun.partition_maps(), [partition]);
 
         put("sda/device/state", "blocked");
         assert!(matches!(find().check_reachable(true), Err(LunError::NoPath)));

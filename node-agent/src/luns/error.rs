@@ -50,6 +50,8 @@ pub enum LunError {
     Reservation(io::Error),
     #[error("a new path to the LUN must be registered")]
     NewPath,
+    #[error("the file system or the NFS server has completed no request for {seconds} s")]
+    Hung { seconds: u64 },
     #[error("the cluster has ended this server's term")]
     Dismissed,
     #[error("the kernel's NFS server has not asked for its clients' records")]

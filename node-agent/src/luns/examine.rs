@@ -83,13 +83,23 @@ fn read(
     found: &mut v1::ExaminedLun,
 ) -> Result<()> {
     lun.check_reachable(false)?;
-    let paths = lun.paths.iter().map(|it| Path::new("/dev").join(it.name()));
-    let own = Vec::from_iter(paths.chain([lun.device()]).flat_map(|it| Device::at(&it)));
+    let partitions = lun.partition_maps();
+    let mut devices = vec![lun.device()];
+    devices.extend(lun.paths.iter().map(|it| Path::new("/dev").join(it.name())));
+    devices.extend(partitions.iter().map(|it| it.device.clone()));
+    let own = Vec::from_iter(devices.iter().flat_map(|it| Device::at(it)));
     let mut of_vms = vm_devices.iter().flat_map(|it| Device::at(it.as_ref()));
     if of_vms.any(|disk| own.iter().any(|it| it.overlaps(&disk))) {
         return Err(LunError::DiskOfVm);
     }
-    let device = open_unused(&lun.device())?;
+    for partition in &partitions {
+        open_unused(&partition.device)?;
+    }
+    let device = if partitions.is_empty() {
+        open_unused(&lun.device())?
+    } else {
+        File::open(lun.device()).at("open", lun.device())?
+    };
     if !knows_reservations(&device) {
         return Err(LunError::NoReservations);
     }

@@ -144,8 +144,11 @@ impl Member {
                 self.changed.wait_for(&mut known, Duration::from_millis(times.nfs_lease_ms));
                 continue;
             };
+            // The VMs stall until this node has heard a new server.
+            let awaits_successor = self.known.lock().heard.is_some_and(|it| it.epoch < lun.epoch);
+            let round_ms = if awaits_successor { times.probe_ms / 4 } else { times.probe_ms };
             let mut is_answered = false;
-            prober.round(network, Duration::from_millis(times.probe_ms), |answer| {
+            prober.round(network, Duration::from_millis(round_ms), |answer| {
                 is_answered = true;
                 let mut known = self.known.lock();
                 if known.heard != Some(answer) || known.silent_ms >= times.gate_ms {
@@ -157,7 +160,7 @@ impl Member {
                 (known.heard, known.silent_ms) = (Some(answer), 0);
             });
             if !is_answered {
-                self.known.lock().silent_ms += times.probe_ms;
+                self.known.lock().silent_ms += round_ms;
             }
         }
     }
@@ -218,7 +221,11 @@ impl Member {
             crate::clock::now().boot_ns >> 20
         );
         if crate::daemon::uses_systemd(&self.settings) {
-            self.launcher.lock().run(&crate::daemon::unit(&name, &process))
+            self.launcher.lock().run(&crate::daemon::unit(
+                &name,
+                &server::UNIT_PROPERTIES,
+                &process,
+            ))
         } else {
             self.launcher.lock().detach(&process)
         }

@@ -1,16 +1,20 @@
 //! Answers the kernel's calls about its NFS clients, as `nfsdcld` would (`linux/nfsd/cld.h`).
 //!
 //! Doing that here shows which hosts have reclaimed their locks, so the grace period can end without a lost one.
+//!
+//! The kernel waits forever for the reply to a call that was read to its end, and holds a lock of all NFS servers of the
+//! host meanwhile. But it gives up on a call that was read in part when the pipe is closed. So the end of each call is
+//! read only when its reply is ready, and this process can be killed while it writes a record.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::net::SocketAddrV6;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bellwether_claim::ownership::retire_unused_owners;
+use bellwether_failpoint::failpoint;
 use bellwether_types::NodeId;
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, poll};
@@ -32,6 +36,8 @@ const GET_VERSION: u8 = 5;
 const VERSION: u8 = 2;
 /// A message has a version, a command, a status and an ID, and then a name with its length, or a version.
 const HEADER_BYTES: usize = 8;
+/// The part of a call that is read first. It is one byte less than the shortest call, and has any name that is stored.
+const FIRST_PART_BYTES: usize = HEADER_BYTES + 2 + 1023;
 const MESSAGE_BYTES_MAX: usize = 4096;
 
 struct Known {
@@ -47,19 +53,12 @@ pub struct Clients {
     /// The kernel's directory of its present clients.
     present: PathBuf,
     network: Network,
-    export: PathBuf,
     gate: Arc<Gate>,
     failure: Mutex<Option<io::Error>>,
 }
 
 impl Clients {
-    pub fn new(
-        records: Records,
-        nfsd: &Nfsd,
-        network: Network,
-        export: &Path,
-        gate: Arc<Gate>,
-    ) -> Self {
+    pub fn new(records: Records, nfsd: &Nfsd, network: Network, gate: Arc<Gate>) -> Self {
         Self {
             known: Mutex::new(Known {
                 records,
@@ -69,7 +68,6 @@ impl Clients {
             pipe: nfsd.records_pipe(),
             present: nfsd.file("clients"),
             network,
-            export: export.to_owned(),
             gate,
             failure: Mutex::default(),
         }
@@ -109,7 +107,6 @@ impl Clients {
             }
         };
         bellwether_schedule::be_ordinary();
-        let mut buffer = [0; MESSAGE_BYTES_MAX];
         loop {
             let mut ready = [PollFd::new(&pipe, PollFlags::IN)];
             if retry_on_intr(|| poll(&mut ready, None)).is_err()
@@ -117,9 +114,10 @@ impl Clients {
             {
                 return;
             }
-            match pipe.read(&mut buffer) {
-                Ok(length) if length > HEADER_BYTES + 2 => {
-                    if let Err(error) = self.answer(&mut buffer[..length], &mut pipe) {
+            let mut message = vec![0; MESSAGE_BYTES_MAX];
+            match pipe.read(&mut message[..FIRST_PART_BYTES]) {
+                Ok(FIRST_PART_BYTES) => {
+                    if let Err(error) = self.answer(message, &mut pipe) {
                         tracing::warn!(%error, "cannot answer the NFS server");
                     }
                 }
@@ -129,54 +127,62 @@ impl Clients {
         }
     }
 
-    /// A reply is as long as the call.
-    fn answer(&self, message: &mut [u8], pipe: &mut impl Write) -> io::Result<()> {
+    /// `message` has the first part of a call, and space for the rest. A reply is as long as the call.
+    fn answer(&self, mut message: Vec<u8>, pipe: &mut File) -> io::Result<()> {
+        let command = message[1];
         let length = u16::from_ne_bytes([message[HEADER_BYTES], message[HEADER_BYTES + 1]]);
         let name = message[HEADER_BYTES + 2..].get(..length.into()).unwrap_or_default().to_vec();
         let mut known = self.known.lock();
-        let outcome = match message[1] {
-            GET_VERSION => {
-                message[HEADER_BYTES] = VERSION;
-                Ok(())
+        let mut errno = None;
+        if let Err(error) = self.carry_out(command, name, &mut known) {
+            tracing::warn!(%error, "cannot record an NFS client");
+            errno = Some(Errno::from_io_error(&error).unwrap_or(Errno::IO));
+        }
+
+        let rest_bytes = pipe.read(&mut message[FIRST_PART_BYTES..])?;
+        message.truncate(FIRST_PART_BYTES + rest_bytes);
+        if command == GET_VERSION {
+            message[HEADER_BYTES] = VERSION;
+        } else if command == GRACE_START {
+            for record in known.records.all() {
+                let mut part = message[..HEADER_BYTES].to_vec();
+                part.extend((record.name.len() as u16).to_ne_bytes());
+                part.extend(&record.name);
+                part.resize(message.len(), 0);
+                reply(pipe, &mut part, Some(Errno::INPROGRESS))?;
             }
+            known.were_loaded = true;
+        }
+        reply(pipe, &mut message, errno)
+    }
+
+    fn carry_out(&self, command: u8, name: Vec<u8>, known: &mut Known) -> io::Result<()> {
+        match command {
+            GET_VERSION => Ok(()),
             GRACE_START => {
-                for record in known.records.all() {
-                    let mut part = message[..HEADER_BYTES].to_vec();
-                    part.extend((record.name.len() as u16).to_ne_bytes());
-                    part.extend(&record.name);
-                    part.resize(message.len(), 0);
-                    reply(pipe, &mut part, Some(Errno::INPROGRESS))?;
-                }
-                known.were_loaded = true;
+                failpoint!("lun.load-clients");
                 Ok(())
             }
             CREATE => {
-                let stored =
-                    known.records.put(Record { node: self.node_of(&name), name: name.clone() });
+                failpoint!("lun.record-client");
+                let record = Record { node: self.node_of(&name), name: name.clone() };
                 if let Some(finished) = &mut known.finished {
                     finished.insert(name);
                 }
-                stored
+                known.records.put(record)
             }
             REMOVE => known.records.retain(|it| it.name != name),
-            GRACE_DONE => self.end_grace(&mut known),
+            GRACE_DONE => self.end_grace(known),
             _ => Err(Errno::OPNOTSUPP.into()),
-        };
-        let errno = outcome
-            .inspect_err(|error| tracing::warn!(%error, "cannot record an NFS client"))
-            .err();
-        reply(pipe, message, errno.map(|it| Errno::from_io_error(&it).unwrap_or(Errno::IO)))
+        }
     }
 
     /// The kernel grants no new lock until this has returned.
     fn end_grace(&self, known: &mut Known) -> io::Result<()> {
         let Some(finished) = known.finished.take() else { return Ok(()) };
         // Others may take their locks now, so they must never reclaim them.
-        let forgotten = known.records.retain(|it| finished.contains(&it.name));
-        match forgotten.and_then(|()| retire_unused_owners(&self.export)) {
-            Ok(retired) => {
-                tracing::info!(clients = finished.len(), retired, "the grace period has ended")
-            }
+        match known.records.retain(|it| finished.contains(&it.name)) {
+            Ok(()) => tracing::info!(clients = finished.len(), "the grace period has ended"),
             // The kernel ends it whatever the reply says, and would wait forever for none.
             Err(error) => {
                 if self.gate.remove().is_err() {

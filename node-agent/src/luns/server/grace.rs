@@ -14,8 +14,8 @@ use bellwether_types::lun::LunTimes;
 use super::await_next_poll;
 use super::clients::Clients;
 use super::gate::{Gate, INTERFACE};
-use super::nfsd::Nfsd;
-use crate::luns::error::{Context, Result, set};
+use super::nfsd::{Nfsd, set_from_child};
+use crate::luns::error::{Context, Result};
 use crate::luns::files::ServerDir;
 use crate::luns::network::{Network, ip};
 
@@ -111,7 +111,7 @@ impl Grace {
         };
         if awaited.iter().all(may_be_dropped) {
             tracing::info!(?awaited, "ending the grace period without these nodes");
-            set(&self.end_grace, "Y")?;
+            set_from_child(&self.end_grace, "Y")?;
         }
         Ok(())
     }

@@ -41,6 +41,14 @@ impl Host {
         }
     }
 
+    /// Removes the devices of partitions that the LUN had before it became a storage. It fails if one is in use.
+    pub fn remove_partition_maps(&self, device: &HostLun) -> Result<()> {
+        for partition in device.partition_maps() {
+            run(command("dmsetup").args(["remove", &partition.name]))?;
+        }
+        Ok(())
+    }
+
     /// Sets whether I/O waits while no path is up. Otherwise it fails, also what is already waiting.
     pub fn queue_without_paths(&self, device: &HostLun, queues: bool) {
         let Some(name) = device.map_name() else { return };

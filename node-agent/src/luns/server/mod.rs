@@ -7,7 +7,8 @@
 //! ```
 //!
 //! It serves once, and the agent starts another if it should. If it is killed, the kernel removes its namespaces, which
-//! stops the NFS server and unmounts the file system. If it hangs, its gate closes.
+//! stops the NFS server and unmounts the file system. If it hangs, its gate closes. If its file system or the NFS
+//! server hangs, it stops.
 
 mod clients;
 mod file_system;
@@ -16,6 +17,7 @@ mod grace;
 mod host;
 mod nfsd;
 mod paths;
+mod progress;
 mod records;
 
 use std::net::{Ipv6Addr, UdpSocket};
@@ -38,6 +40,7 @@ use self::gate::Gate;
 use self::host::Host;
 use self::nfsd::Nfsd;
 use self::paths::PathWatch;
+use self::progress::Progress;
 use super::devices::HostLun;
 use super::error::{Context, LunError, Result};
 use super::examine::open_unused;
@@ -47,6 +50,8 @@ use super::probe::{Answer, PROBE_BYTES};
 use crate::node::Node;
 
 pub const SUBCOMMAND: &str = "serve-lun";
+/// The gate's timers stop while the host is suspended, so the server must end before that.
+pub(super) const UNIT_PROPERTIES: [&str; 2] = ["Conflicts=sleep.target", "Before=sleep.target"];
 /// How often a server tries its lock, which the agent tests now and then.
 const LOCK_TRIES: u32 = 20;
 
@@ -151,6 +156,7 @@ impl Server {
         device.check_reachable(self.lun.uses_multipath)?;
         let file_system = Arc::new(FileSystem::new(&self.dir.0, device.clone()));
         let is_formatted = file_system.check_contents(&self.lun, self.cluster)?;
+        self.host.remove_partition_maps(&device)?;
         let paths = device.open();
         let Err(end) = self.take(&device, &paths).and_then(|()| {
             let mut watch = PathWatch::new(&self.host, &self.lun.wwid, &device, self.key)?;
@@ -208,7 +214,7 @@ impl Server {
         let export = file_system.export();
         let records = records::Records::open(&file_system.records())?;
         let clients =
-            Arc::new(clients::Clients::new(records, nfsd, self.network, &export, Arc::clone(gate)));
+            Arc::new(clients::Clients::new(records, nfsd, self.network, Arc::clone(gate)));
         let mut admitted = nfsd.admit(&[], &self.dir.config()?.clients)?;
         nfsd.start(&export, &clients)?;
         self.answer_probes()?;
@@ -221,8 +227,10 @@ impl Server {
         let (growing, host) = (Arc::clone(file_system), self.host.clone());
         let wwid = self.lun.wwid.clone();
         spawn("grow", move || growing.follow_size(&host, &wwid))?;
+        let mut progress = Progress::watch(file_system.records(), self.network, self.times)?;
         loop {
             watch.check(self.times)?;
+            progress.check()?;
             clients.check()?;
             let config = self.dir.config()?;
             // Another node's server announces itself on the LUN. Until then, this one is better than none.

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use bellwether_ceph::host::{command, run};
 use bellwether_proto::v1;
 use bellwether_types::NodeId;
 use bellwether_types::hex;
@@ -90,18 +91,25 @@ impl Nfsd {
         spawn("clients", move || answering.answer_kernel())?;
         set(self.file("portlist"), &format!("tcp {}", self.network.nfs().port()))?;
         let cpus = std::thread::available_parallelism().map_or(1, usize::from);
-        set(self.file("threads"), &(8 * cpus).clamp(16, 128).to_string())?;
+        set_from_child(&self.file("threads"), &(8 * cpus).clamp(16, 128).to_string())?;
         // Without the records, the kernel would let no client reclaim its locks.
         if clients.were_loaded() { Ok(()) } else { Err(LunError::NoClientTracking) }
     }
 
     pub fn stop(&self) -> Result<()> {
-        set(self.file("threads"), "0")?;
+        set_from_child(&self.file("threads"), "0")?;
         // The caches keep the file system busy.
         ["nfsd.fh", "nfsd.export"]
             .iter()
             .try_for_each(|it| set(format!("/proc/net/rpc/{it}/flush"), "1"))
     }
+}
+
+/// Writes a setting for which the kernel waits on the pipe of [`Clients`]. If a thread of this process waited there when
+/// the process was killed, it would keep the pipe open, and so wait forever.
+pub fn set_from_child(path: &Path, value: &str) -> Result<()> {
+    run(command("sh").args(["-c", r#"echo "$0" >"$1""#, value]).arg(path))?;
+    Ok(())
 }
 
 fn expiry() -> u64 {
