@@ -102,11 +102,10 @@ const NO_PROGRESS: Schema<'WorkProgress'> = {
   checks: [],
 };
 
-/** `AddLun` sets only these two fields. So `kind` and `state` are empty, which the schema does not allow. */
 function mounted(storage: string, path: string): Schema<'Volume'> {
-  const texts = { name: '', kind: '', state: '', source: '', pool: '' };
+  const texts = { name: '', source: '', pool: '' };
   const others = { bytes: 0, used_by: [] as string[], created_at_ms: 0, task: 0, expires_ms: 0, encrypted: false };
-  return { ...texts, ...others, storage, path } as Schema<'Volume'>;
+  return { ...texts, ...others, kind: 'disk', state: 'ready', storage, path };
 }
 
 /** Answers with the server-sent events of a task that succeeds. */

@@ -77,7 +77,7 @@ pub async fn what_if(
 /// Adds what happens to the LUNs that `nodes` serve, if those are lost or else drained.
 fn note_luns(state: &State, nodes: &BTreeSet<NodeId>, are_lost: bool, forecast: &mut v1::Forecast) {
     let has_quorum = forecast.quorum.is_none_or(|it| it.kept);
-    for (lun, has_successor) in state.luns_without(nodes) {
+    for (lun, has_successor) in state.luns_without(nodes, are_lost) {
         let (name, vms) = (state.lun_name(lun), state.vms_running_on_lun(lun));
         if has_successor && has_quorum {
             let note = format!(

@@ -26,9 +26,13 @@ const PATH: &str = "/lun";
 const ROUND_MS: u64 = 100;
 
 fn add(wwid: &str, path: &str) -> Change {
+    add_with_uuid(wwid, path, wwid)
+}
+
+fn add_with_uuid(wwid: &str, path: &str, uuid: &str) -> Change {
     Change::Lun(LunChange::Add(Lun {
         wwid: wwid.into(),
-        uuid: "u".into(),
+        uuid: uuid.into(),
         path: path.into(),
         network: None,
         uses_multipath: true,
@@ -398,6 +402,46 @@ fn a_new_lun_needs_its_own_wwid_and_directory() {
         assert_eq!(model.apply(add(&format!("3{number}"), &format!("/{number}"))), Outcome::Done);
     }
     assert_refused(model.apply(add("3a", "/other")), "at most");
+}
+
+#[test]
+fn a_copy_of_a_lun_is_refused() {
+    let mut model = Cluster::of(1).model;
+    assert_refused(model.apply(add_with_uuid("3a", "/other", WWID)), "is a copy of LUN 360014050");
+}
+
+#[test]
+fn a_node_without_the_storage_network_is_no_successor_and_holds_no_drain_up() {
+    let mut it = Cluster::of(3);
+    it.report(N3).silent_ms = 3 * Timing::default().lease_ms;
+    it.round();
+    assert_eq!(it.model.state.successors(it.lun()), [N1]);
+    it.drain(N1);
+    it.drain(N2);
+    assert!(!it.model.state.is_handing_over_lun(N2));
+    it.silence(&[N1]);
+    assert_eq!(it.next_server(), Some((N1, 0)), "it is also tried last");
+}
+
+#[test]
+fn a_drain_does_not_count_on_a_drained_successor() {
+    let mut it = Cluster::of(2);
+    it.drain(N1);
+    let has_successor = |are_lost| it.model.state.luns_without(&[N2].into(), are_lost)[0].1;
+    assert_eq!((has_successor(true), has_successor(false)), (true, false));
+}
+
+#[test]
+fn the_server_leaves_the_host_of_the_only_controller() {
+    let mut it = Cluster::of(2);
+    it.model.state.luns[0].server = Some(N1);
+    it.answer();
+    let cost = it.model.state.cost_of_losing_server(it.lun());
+    assert!(cost.ends_with("the controllers would have no quorum"), "{cost}");
+    assert_eq!(it.next_server(), None, "it waits for some minutes");
+    assert_eq!(it.next_server().unwrap().0, N2);
+    it.answer();
+    assert!(it.model.state.cost_of_losing_server(it.lun()).contains("for some seconds"));
 }
 
 #[test]

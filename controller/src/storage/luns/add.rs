@@ -140,6 +140,8 @@ async fn add(
         return Err(error);
     }
     let volume = v1::Volume {
+        kind: "disk".into(),
+        state: "ready".into(),
         storage: request.name,
         path: wanted.path.display().to_string(),
         ..Default::default()
@@ -182,7 +184,8 @@ async fn check(controller: &Controller, name: &str, wanted: &Wanted) -> Result<C
     let refused = |why: String| {
         Error::refused(format!("LUN {wwid} cannot be used: {why}")).with_field("wwid")
     };
-    let usable = Findings::collect(controller, request).await.judge(wwid).map_err(refused)?;
+    let findings = Findings::collect(controller, request).await;
+    let usable = findings.judge(&controller.state(), wwid).map_err(refused)?;
     let own_uuid = match usable.contents {
         _ if wanted.may_erase => None,
         Contents::Blank => None,

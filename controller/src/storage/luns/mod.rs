@@ -179,19 +179,22 @@ async fn poll(controller: Arc<Controller>, id: NodeId) {
         let call = async {
             Ok::<_, Error>(agent(&controller, &node)?.configure_luns(within(lease, config)).await?)
         };
+        let mut pause = if is_idle { lease * 20 } else { lease / 10 };
         match call.await {
-            Ok(reply) => drop(
-                controller
-                    .part::<Shared>()
-                    .reports
-                    .lock()
-                    .insert(id, (asked_at, reply.into_inner())),
-            ),
+            Ok(reply) => {
+                let reports = reply.into_inner();
+                // The VMs stall until the leader knows for how long the server has been silent.
+                let silences = 1..=controller.timing.lease_ms;
+                if reports.luns.iter().any(|it| silences.contains(&it.silent_ms)) {
+                    pause = lease / 60;
+                }
+                controller.part::<Shared>().reports.lock().insert(id, (asked_at, reports));
+            }
             Err(error) => {
                 tracing::debug!(node = node.name, error = why(&error), "cannot configure the LUNs")
             }
         }
-        changes.wait(if is_idle { lease * 20 } else { lease / 10 }, lease / 60).await;
+        changes.wait(pause, lease / 60).await;
     }
 }
 

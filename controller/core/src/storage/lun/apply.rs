@@ -52,6 +52,14 @@ impl State {
 
     fn add_lun(&mut self, mut lun: Lun) -> Applied {
         self.check_new_lun(&lun.wwid, &lun.path)?;
+        if let Some(original) = self.original_of_lun(&lun.wwid, &lun.uuid) {
+            return Err(Rejection::conflict(format!(
+                "LUN {} is a copy of {}; to destroy the copy's data, give --erase {}",
+                lun.wwid,
+                self.lun_name(original),
+                lun.wwid
+            )));
+        }
         if let Ok(removed) = self.lun_mut(&lun.wwid) {
             lun.epoch = lun.epoch.max(removed.epoch);
         }

@@ -6,6 +6,7 @@ use std::path::Path;
 use bellwether_types::NodeId;
 
 use super::Lun;
+use crate::members::voters::controller_on;
 use crate::state::{State, Vm};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -42,6 +43,12 @@ impl State {
 
     pub fn lun(&self, wwid: &str) -> Option<&Lun> {
         self.live_luns().find(|it| it.wwid == wwid)
+    }
+
+    /// Another LUN with this file system, of which the LUN `wwid` is thus a copy, such as a snapshot of the array. The
+    /// two would have one network address and the same file handles, so VMs would write to the wrong one.
+    pub fn original_of_lun(&self, wwid: &str, uuid: &str) -> Option<&Lun> {
+        self.luns.iter().find(|it| it.uuid == uuid && it.wwid != wwid)
     }
 
     /// The LUN that holds this file or directory.
@@ -175,13 +182,25 @@ impl State {
         LunRisk::NoSuccessor { lun: self.lun_name(lun), node: self.node_name(node) }
     }
 
-    /// The LUNs that these nodes serve, each with whether another node could take over.
-    pub fn luns_without(&self, nodes: &BTreeSet<NodeId>) -> Vec<(&Lun, bool)> {
-        let affected =
-            self.live_luns().filter(|lun| lun.server.is_some_and(|it| nodes.contains(&it)));
+    /// The LUNs that these nodes serve, each with whether another node could take over once they are lost, or else drained.
+    pub fn luns_without(&self, nodes: &BTreeSet<NodeId>, are_lost: bool) -> Vec<(&Lun, bool)> {
+        let mut affected = Vec::new();
+        for lun in self.live_luns() {
+            if lun.server.is_some_and(|it| nodes.contains(&it)) {
+                let mut successors = self.successors(lun);
+                successors.retain(|it| !nodes.contains(it));
+                if !are_lost {
+                    successors.retain(|it| !self.is_leaving_service(*it));
+                }
+                affected.push((lun, !successors.is_empty()));
+            }
+        }
         affected
-            .map(|lun| (lun, self.successors(lun).iter().any(|it| !nodes.contains(it))))
-            .collect()
+    }
+
+    /// Whether the controllers would lose their quorum with a node's host, even if all others are up.
+    pub(super) fn is_needed_for_quorum(&self, node: NodeId) -> bool {
+        self.controllers.len() < 3 && controller_on(self, node).is_some()
     }
 
     /// The cost of losing a LUN's server, in words.
@@ -193,6 +212,8 @@ impl State {
         };
         if self.successors(lun).is_empty() {
             format!("{vms} until that host returns, because no other node can serve it")
+        } else if lun.server.is_some_and(|it| self.is_needed_for_quorum(it)) {
+            format!("{vms} until that host returns, because the controllers would have no quorum")
         } else {
             format!("{vms} for some seconds, until another node serves it")
         }

@@ -13,7 +13,8 @@ use crate::state::{Node, State};
 
 /// How many leases a server may need to replay its file system's log, or to format the LUN.
 const START_LEASES: u64 = 40;
-/// After so many leases on the leader's host, a server moves away, so that one failure does not need an election first.
+/// After so many leases on the host of the leader, or of a controller that the quorum needs, a server moves away. One
+/// failure then cannot delay or prevent its replacement.
 const BESIDE_LEADER_LEASES: u64 = 100;
 /// If a server could not leave a drained node, it stays for so many leases, because each attempt stalls the VMs.
 const RETRY_LEASES: u64 = 20;
@@ -123,6 +124,9 @@ impl Watch {
             round.now < *until && !has_rebooted && !serves
         });
         let mut health = round.health(is_served);
+        if verdict == Verdict::Answers {
+            health.able.retain(|node| !round.is_cut_off(*node));
+        }
         for node in self.doubted.keys() {
             health.able.remove(node);
             let name = round.state.node_name(*node);
@@ -224,7 +228,7 @@ impl Watch {
     }
 
     fn planned_move(&mut self, round: &Round<'_>, server: NodeId) -> Option<LunChange> {
-        let Round { state, lun, leader, timing, now, .. } = *round;
+        let Round { state, lun, timing, now, .. } = *round;
         if state.is_shut_down() || state.is_recovering() || now < self.no_planned_move_until {
             return None;
         }
@@ -237,8 +241,7 @@ impl Watch {
             let next = self.choose(round, is_fit)?;
             return Some(round.appoint(Some(next), format!("{name} is drained")));
         }
-        // With fewer controllers, the loss of the leader's host ends the quorum anyway.
-        if leader != Some(server) || state.controllers.len() < 3 || state.maintenance.is_some() {
+        if !round.has_needed_controller(server) || state.maintenance.is_some() {
             self.beside_leader_since = None;
             return None;
         }
@@ -247,19 +250,23 @@ impl Watch {
             return None;
         }
         let paths = |node| round.reports.get(&node).map_or(0, |it| it.paths_up);
-        let next = self.choose(round, |it| is_fit(it) && paths(it) >= paths(server))?;
-        Some(round.appoint(Some(next), format!("{name} also has the leading controller")))
+        let next = self.choose(round, |it| {
+            is_fit(it) && !round.has_needed_controller(it) && paths(it) >= paths(server)
+        })?;
+        let why = format!("{name} also has a controller that would have to replace it");
+        Some(round.appoint(Some(next), why))
     }
 
     fn choose(&self, round: &Round<'_>, allows: impl Fn(NodeId) -> bool) -> Option<NodeId> {
-        let Round { state, reports, leader, .. } = *round;
+        let Round { state, lun, reports, .. } = *round;
         let able = reports.iter().filter(|(node, report)| report.is_able && allows(**node));
         let best = able.min_by_key(|&(&node, report)| {
             (
                 self.failed.iter().rposition(|it| *it == node),
+                self.doubted.contains_key(&node) || !lun.health.able.contains(&node),
                 state.is_leaving_service(node),
                 std::cmp::Reverse(report.paths_up.min(2)),
-                leader == Some(node),
+                round.has_needed_controller(node),
                 state.luns_served_by(node).count(),
             )
         });
@@ -273,6 +280,15 @@ impl Round<'_> {
             it.heard == self.lun.server.map(|server| (server, self.lun.epoch))
                 && it.silent_ms < self.timing.suspect_after_ms
         })
+    }
+
+    /// Whether a node has had no answer for so long that it must lack the storage network.
+    fn is_cut_off(&self, node: NodeId) -> bool {
+        self.reports.get(&node).is_some_and(|it| it.silent_ms > 2 * self.timing.lease_ms)
+    }
+
+    fn has_needed_controller(&self, node: NodeId) -> bool {
+        self.leader == Some(node) || self.state.is_needed_for_quorum(node)
     }
 
     fn later_server(&self) -> Option<(NodeId, u32)> {
