@@ -1,14 +1,16 @@
 //! `bell storage luns`, and adding a SAN LUN.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use bellwether_proto::v1;
 use bellwether_types::lun::parse_wwid;
 use bellwether_types::size::describe;
+use tonic::{Code, Response};
 
 use super::{Session, work};
 use crate::args::LunArgs;
-use crate::client::{Cluster, Luns};
+use crate::client::{Cluster, Luns, Storages};
 use crate::exit::{Failure, Subject};
 use crate::output::{Sheet, Table, ToJson};
 
@@ -58,20 +60,12 @@ pub async fn list(session: &Session<'_>, cluster: &Cluster) -> Result<(), Failur
     let reply = cluster.query("list the LUNs", &Subject::Cluster, call).await?;
     let mut table = Table::new(&["WWID", "SIZE", "MODEL", "PATHS UP", "STATE"]);
     for lun in &reply.luns {
-        let paths = lun.nodes.iter().map(|it| {
-            format!(
-                "{} {}/{}",
-                it.node,
-                it.paths.iter().filter(|path| path.is_up).count(),
-                it.paths.len()
-            )
-        });
         let separator = if lun.detail.is_empty() { "" } else { ": " };
         table.row(vec![
             lun.wwid.clone(),
             describe(lun.bytes),
             lun.model.clone(),
-            Vec::from_iter(paths).join(", "),
+            paths_up(&lun.nodes),
             format!("{}{separator}{}", lun.state.replace('_', " "), lun.detail),
         ]);
     }
@@ -83,6 +77,47 @@ pub async fn list(session: &Session<'_>, cluster: &Cluster) -> Result<(), Failur
     )?;
     reply.problems.iter().for_each(|problem| session.output.warning(problem));
     Ok(())
+}
+
+/// Such as `n1 2/2, n2 1/2`.
+fn paths_up(nodes: &[v1::LunNode]) -> String {
+    let mut counts = Vec::new();
+    for node in nodes {
+        let up = node.paths.iter().filter(|path| path.is_up).count();
+        counts.push(format!("{} {up}/{}", node.node, node.paths.len()));
+    }
+    counts.join(", ")
+}
+
+/// The LUNs that are storages, by the storages' names. There are none for a user who may not see them.
+pub async fn in_use(cluster: &Cluster) -> Result<BTreeMap<String, v1::StorageLun>, Failure> {
+    let call = async |mut client: Storages| match client
+        .list_storages(v1::ListStoragesRequest::default())
+        .await
+    {
+        Err(status) if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) => {
+            Ok(Response::new(v1::ListStoragesReply::default()))
+        }
+        reply => reply,
+    };
+    let mut luns = BTreeMap::new();
+    for storage in cluster.query("list the storages", &Subject::Cluster, call).await?.storages {
+        if let Some(lun) = storage.lun {
+            luns.insert(storage.name, lun);
+        }
+    }
+    Ok(luns)
+}
+
+/// One line about a storage's LUN.
+pub fn summary(storage: &str, lun: &v1::StorageLun) -> String {
+    format!(
+        "The server of storage {storage} is {} ({}). Paths up: {}. If it is lost, {}.",
+        lun.server,
+        lun.condition,
+        paths_up(&lun.nodes),
+        lun.if_server_lost
+    )
 }
 
 /// Adds the lines about a storage's LUN.

@@ -2,7 +2,7 @@
 
 use bellwether_proto::v1;
 use bellwether_schema::to_json;
-use serde_json::json;
+use serde_json::{Map, json};
 
 use super::Session;
 use crate::client::Monitoring;
@@ -24,10 +24,19 @@ pub async fn run(session: &Session<'_>, vms: Vec<String>) -> Result<(), Failure>
     }
     let exposed = all.iter().filter(|vm| protections(vm).any(|(_, it)| is_problem(it))).count();
     let ceph = super::ceph::find(&cluster).await?;
-    let json = json!({ "ok": exposed == 0, "ceph": ceph.as_ref().map(to_json), "vms": Vec::from_iter(all.iter().map(to_json)) });
+    let luns = super::luns::in_use(&cluster).await?;
+    let json = json!({
+        "ok": exposed == 0,
+        "ceph": ceph.as_ref().map(to_json),
+        "luns": Map::from_iter(luns.iter().map(|(storage, lun)| (storage.clone(), to_json(lun)))),
+        "vms": Vec::from_iter(all.iter().map(to_json)),
+    });
     let shown = output.table(&json, &table(&all), "there are no VMs; see `bell vm create --help`");
     if let Some(ceph) = ceph {
         output.note(&escape(&format!("Ceph is {}. Redundancy: {}.", ceph.health, ceph.redundancy)));
+    }
+    for (storage, lun) in &luns {
+        output.note(&escape(&super::luns::summary(storage, lun)));
     }
     if exposed == 0 {
         return shown;
