@@ -22,7 +22,7 @@ pub struct PcArgs {
     /// other option of this section, a SATA disk and an e1000 NIC need pc-1, and select it.
     ///
     /// The VM gets the newest revision of the type that all nodes support, but revision 3 only with --hyperv. To choose
-    /// one, append it: pc-1.1 also runs on release 0.2, and pc-1.2 on 0.3.
+    /// one, append it, as in pc-1.2.
     #[arg(long, value_name = "TYPE")]
     pub machine: Option<MachineName>,
     /// Put an ISO into the CD drive: the name of an image, or an absolute path on the shared storage
