@@ -42,6 +42,8 @@ pub struct LunTimes {
     pub probe_ms: u64,
     /// A check of the reservation counts only if it takes less than this, and then lets the server send for as long.
     pub gate_ms: u64,
+    /// A server that has not answered a node for so long counts as silent there.
+    pub silent_after_ms: u64,
     /// From a successor's registration to its preemption. Its predecessor is silent by then.
     pub takeover_ms: u64,
     /// How long a new server looks for a host that the leader has lost, before it revokes that host's locks.
@@ -53,10 +55,12 @@ pub struct LunTimes {
 impl LunTimes {
     #[must_use]
     pub fn of(lease_ms: u64) -> Self {
-        let gate_ms = (lease_ms / 3).max(100);
+        let gate_ms = (lease_ms / 4).max(100);
         Self {
             probe_ms: gate_ms / 5,
             gate_ms,
+            // A wrong verdict costs only an orderly move.
+            silent_after_ms: 2 * gate_ms,
             // The predecessor's clock may be a tenth slower.
             takeover_ms: 2 * gate_ms + gate_ms / 5,
             search_ms: gate_ms,

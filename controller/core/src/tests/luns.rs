@@ -1,6 +1,6 @@
 //! LUNs that are storages: the choice of their server, what waits for it, and refused commands.
 
-use bellwether_types::lun::EPOCH_MAX;
+use bellwether_types::lun::{EPOCH_MAX, LunTimes};
 use bellwether_types::{Arbiter, MemberRole, NodeId, NodePhase, VmId};
 
 use super::catalog::assert_refused;
@@ -55,6 +55,8 @@ impl Cluster {
     fn of(nodes: u64) -> Self {
         let mut model = Model::new(nodes);
         model.state.version = version::LUN_STORAGE;
+        // The model gives all hosts one address, but only n1 has the controller.
+        model.state.controllers.get_mut(&1).unwrap().address = "n1".into();
         assert_eq!(model.apply(add(WWID, PATH)), Outcome::Done);
         let mut reports = Reports::new();
         for (node, host) in &model.hosts {
@@ -152,7 +154,7 @@ impl Cluster {
 
     fn silence(&mut self, nodes: &[NodeId]) {
         for node in nodes {
-            self.report(*node).silent_ms = Timing::default().suspect_after_ms;
+            self.report(*node).silent_ms = LunTimes::of(Timing::default().lease_ms).silent_after_ms;
         }
     }
 

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use bellwether_types::lun::LunTimes;
 use bellwether_types::{BootId, NodeId};
 
 use super::{Lun, LunChange, LunHealth};
@@ -157,9 +158,7 @@ impl Watch {
             match reports.get(&node.id) {
                 Some(_) if round.hears(node.id) => hearing += 1,
                 // Its agent has just started.
-                Some(it) if it.heard.is_none() && it.silent_ms < timing.suspect_after_ms => {
-                    unknown += 1
-                }
+                Some(it) if it.heard.is_none() && !round.is_silent(it) => unknown += 1,
                 Some(_) => silent += 1,
                 None => {
                     let since = unreported.get(&node.id).copied().unwrap_or(now);
@@ -275,10 +274,14 @@ impl Watch {
 }
 
 impl Round<'_> {
+    fn is_silent(&self, report: &LunReport) -> bool {
+        report.silent_ms >= LunTimes::of(self.timing.lease_ms).silent_after_ms
+    }
+
     fn hears(&self, node: NodeId) -> bool {
         self.reports.get(&node).is_some_and(|it| {
             it.heard == self.lun.server.map(|server| (server, self.lun.epoch))
-                && it.silent_ms < self.timing.suspect_after_ms
+                && !self.is_silent(it)
         })
     }
 
@@ -292,7 +295,7 @@ impl Round<'_> {
     }
 
     fn later_server(&self) -> Option<(NodeId, u32)> {
-        let recent = self.reports.values().filter(|it| it.silent_ms < self.timing.suspect_after_ms);
+        let recent = self.reports.values().filter(|it| !self.is_silent(it));
         let latest = recent.filter_map(|it| it.heard).max_by_key(|(_, epoch)| *epoch);
         latest
             .filter(|(node, epoch)| *epoch > self.lun.epoch && self.state.nodes.contains_key(node))
