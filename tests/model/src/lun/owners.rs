@@ -1,14 +1,14 @@
 //! Changes of a file's owner that clients repeat after a restart of the server, and their confirmations.
 //!
-//! Each of two clients sets a new owner, and confirms it once that is answered. The server can restart at any time, so
+//! Each of three clients sets a new owner, and confirms it once that is answered. The server can restart at any time, so
 //! a request can take effect any number of times until it is answered. Meanwhile runners open, lock and release the file.
 
 use super::NO_READMISSION;
 use crate::sites::search::{Findings, System, search};
 
-/// Client 0 sets the owner 1, and client 1 the owner 2.
-const CLIENTS: usize = 2;
-const RUNNERS_MAX: usize = 3;
+/// Client 0 sets the owner 1, client 1 the owner 2, and so on.
+const CLIENTS: usize = 3;
+const RUNNERS_MAX: usize = 2;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Flaw {
@@ -174,7 +174,7 @@ impl System for Owners {
             return Some("a confirmation in use is overwritten");
         }
         let shut_out = state.runners.iter().filter(|it| it.was_shut_out).count();
-        (state.has_repeated && shut_out == 2).then_some("repeated after two runners")
+        (state.has_repeated && shut_out == RUNNERS_MAX).then_some("repeated after two runners")
     }
 
     fn describe(&self, state: &State) -> String {
