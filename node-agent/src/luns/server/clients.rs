@@ -98,6 +98,9 @@ impl Clients {
 
     /// Returns when the NFS server has stopped.
     pub fn answer_kernel(&self) {
+        // When a process ends, the kernel unmounts its file systems before it closes its files, unless those keep them
+        // mounted. Unmounting this one waits for the NFS server, whose calls wait until the pipe is closed.
+        let _keeps_it_mounted = File::open(&self.present);
         // The kernel waits for only a second.
         bellwether_schedule::be_prompt();
         let mut pipe = loop {
