@@ -96,6 +96,7 @@ const PARTS: &[Part] = &[
     Part("lab-13-own-disks", Lab, Xtask(&["lab --hosts debian-13 run --storage own --nodes 1 own-disks"])),
     Part("lab-san-hosts", Lab, Xtask(&["lab run --storage lun san-power-loss san-frozen san-cold-start"])),
     Part("lab-san-links", Lab, Xtask(&["lab run --storage lun san-paths san-cuts"])),
+    Part("lab-san-leader", Lab, Xtask(&["lab run --storage lun san-leader"])),
     Part("lab-san-moves", Lab, Xtask(&["lab run --storage lun san-moves san-rolling"])),
     Part("lab-san-space", Lab, Xtask(&["lab run --storage lun san-second san-memory san-lost-quorum"])),
     Part("lab-san-server", Lab, Xtask(&["lab run --storage lun san-hung san-killed san-shutdown"])),
