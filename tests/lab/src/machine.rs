@@ -178,8 +178,9 @@ impl Machine {
         let mut words = vec![
             accelerator,
             // The emulated CPU offers AMD-V with nested paging, whatever this machine's CPU is. ERMS is off, because
-            // Linux would otherwise copy and clear memory by `rep movsb`, which QEMU emulates a byte at a time.
-            "-cpu max,+svm,+npt,-erms -machine q35,usb=off,vmport=off".to_owned(),
+            // Linux would otherwise copy and clear memory by `rep movsb`, which QEMU emulates a byte at a time. VAES is
+            // off, because QEMU 7.2 computes the upper half of its result wrongly, which garbles encrypted disks.
+            "-cpu max,+svm,+npt,-erms,-vaes -machine q35,usb=off,vmport=off".to_owned(),
             "-nodefaults -no-user-config -display none".to_owned(),
             format!("-m {} -smp {}", self.spec.memory_mib, self.spec.cpus),
             "-device virtio-rng-pci -device i6300esb -action watchdog=reset".to_owned(),
