@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use bellwether_broker::fs::{self, parent};
 use bellwether_claim::identity::Naming;
+use bellwether_claim::ownership::OWNERS;
 use bellwether_claim::{DiskLock, DiskLockError};
 use bellwether_luks::key_file;
 use bellwether_tracking::thin::{self, ThinCopies};
@@ -151,8 +152,9 @@ pub fn remove(target: &Target) -> Result<()> {
     remove_map(path)
 }
 
-/// Renames `from` over the disk file `to`, keeping the disk's owner and mode. If `to` is a symbolic link, the link's
-/// target is replaced. A target on another file system is overwritten in place instead. A missing disk is created.
+/// Renames `from` over the disk file `to`, keeping the disk's mode, and its owner unless that is a runner's. If `to` is
+/// a symbolic link, the link's target is replaced. A target on another file system is overwritten in place instead. A
+/// missing disk is created.
 pub fn replace(from: &Path, to: &Path) -> Result<()> {
     if parent(from) != parent(to) || from == to {
         return Err(VolumeError::Invalid(format!(
@@ -172,7 +174,10 @@ pub fn replace(from: &Path, to: &Path) -> Result<()> {
     let second_name = SecondName::link(&to);
     let (mut disk, _old_lock) = second_name.open_locked(&to)?;
     let old = disk.metadata().context("read the owner of", &to)?;
-    set_owner(&new, &old).context("set the owner of", from)?;
+    // An NFS client could repeat this request much later, and so give the disk back to a runner that was shut out.
+    if !OWNERS.contains(&old.uid()) {
+        set_owner(&new, &old).context("set the owner of", from)?;
+    }
     new.set_permissions(old.permissions()).context("set the mode of", from)?;
     new.sync_all().context("flush", from)?;
     match fs::rename(from, &to) {

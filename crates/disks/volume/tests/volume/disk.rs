@@ -1,5 +1,6 @@
 use std::os::unix::fs::{PermissionsExt, chown, symlink};
 
+use bellwether_claim::ownership::OWNERS;
 use bellwether_volume::{create, grow, remove, replace};
 use tempfile::tempdir;
 
@@ -40,6 +41,19 @@ fn removal_also_deletes_the_part_file_and_is_idempotent() {
         remove(&target(dir.path(), name)).unwrap();
     }
     assert_eq!(names(dir.path()), ["disk.part"]);
+}
+
+#[test]
+fn a_replaced_disk_does_not_get_the_owner_of_a_runner() {
+    let dir = tempdir().unwrap();
+    let [disk, new] = ["disk", "new"].map(|name| dir.path().join(name));
+    fs::write(&disk, "old").unwrap();
+    fs::write(&new, "new").unwrap();
+    let (own, runner) = (fs::metadata(&new).unwrap().uid(), OWNERS.start + 7);
+    // Only root can change a file's owner, so ignore a failure.
+    let _ = chown(&disk, Some(runner), Some(runner));
+    replace(&new, &disk).unwrap();
+    assert_eq!(fs::metadata(&disk).unwrap().uid(), own);
 }
 
 #[test]
