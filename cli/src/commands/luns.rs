@@ -111,13 +111,14 @@ pub async fn in_use(cluster: &Cluster) -> Result<BTreeMap<String, v1::StorageLun
 
 /// One line about a storage's LUN.
 pub fn summary(storage: &str, lun: &v1::StorageLun) -> String {
-    format!(
-        "The server of storage {storage} is {} ({}). Paths up: {}. If it is lost, {}.",
-        lun.server,
-        lun.condition,
-        paths_up(&lun.nodes),
-        lun.if_server_lost
-    )
+    let (server, condition, paths) = (&lun.server, &lun.condition, paths_up(&lun.nodes));
+    let line =
+        format!("The server of storage {storage} is {server} ({condition}). Paths up: {paths}.");
+    if condition == "served" {
+        format!("{line} If it is lost, {}.", lun.if_server_lost)
+    } else {
+        line
+    }
 }
 
 /// Adds the lines about a storage's LUN.

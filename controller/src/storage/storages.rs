@@ -22,6 +22,8 @@ use crate::scope::Requester;
 
 /// The longest path of a mount point or a device.
 pub(super) const PATH_BYTES_MAX: usize = 255;
+/// How long a listing waits for a storage that hangs. A client with several endpoints waits only a few seconds for each.
+const LISTING_MAX: Duration = Duration::from_millis(2_500);
 
 /// Asks a node for the space on a storage.
 pub async fn space(controller: &Controller, storage: &Storage) -> Result<v1::StorageSpace, Error> {
@@ -57,7 +59,9 @@ pub async fn list_storages(
     if !name.is_empty() {
         storages = [(name.clone(), controller.state().storage(&name).map_err(refusal)?)].into();
     }
-    let checked = storages.iter().map(|(name, storage)| checked_storage(controller, name, storage));
+    let limit = LISTING_MAX.max(Duration::from_millis(controller.timing.lease_ms / 2));
+    let checked =
+        storages.iter().map(|(name, storage)| checked_within(controller, name, storage, limit));
     Ok(v1::ListStoragesReply { storages: join_all(checked).await })
 }
 
@@ -67,6 +71,15 @@ pub async fn checked_storage(
     name: &str,
     storage: &Storage,
 ) -> v1::Storage {
+    checked_within(controller, name, storage, CALL_TIMEOUT).await
+}
+
+async fn checked_within(
+    controller: &Controller,
+    name: &str,
+    storage: &Storage,
+    limit: Duration,
+) -> v1::Storage {
     let nodes = files::workers(&controller.state());
     let is_stalled =
         controller.state().lun_at(&storage.path).is_some_and(|it| !it.health.is_served);
@@ -74,7 +87,14 @@ pub async fn checked_storage(
         if is_stalled {
             return Err(Error::unavailable("its LUN is not served now"));
         }
-        Worker::on(controller, node)?.check(storage).await
+        let worker = Worker::on(controller, node)?;
+        match tokio::time::timeout(limit, worker.check(storage)).await {
+            Ok(answer) => answer,
+            Err(_) => Err(Error::unavailable(format!(
+                "the storage did not answer within {} s; check this node and its mount",
+                limit.as_secs_f32()
+            ))),
+        }
     };
     let answers = join_all(nodes.iter().map(check)).await;
     let space = answers.iter().flatten().next().copied().unwrap_or_default();
