@@ -100,6 +100,11 @@ impl HostLun {
         partitions
     }
 
+    /// How many devices are built on the multipath device.
+    pub fn holder_count(&self) -> usize {
+        self.map.as_ref().map_or(0, |map| entries(&map.join("holders")).len())
+    }
+
     pub fn bytes(&self) -> u64 {
         bytes_of(self.top())
     }
@@ -205,6 +210,7 @@ mod tests {
         put("dm-3/holders/dm-5/dm/uuid", "LVM-part1-mpath-");
         let partition = PartitionMap { name: "mpatha-part1".into(), device: "/dev/dm-4".into() };
         assert_eq!(lun.partition_maps(), [partition]);
+        assert_eq!(lun.holder_count(), 2);
 
         put("sda/device/state", "blocked");
         assert!(matches!(find().check_reachable(true), Err(LunError::NoPath)));

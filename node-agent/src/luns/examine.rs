@@ -92,6 +92,9 @@ fn read(
     if of_vms.any(|disk| own.iter().any(|it| it.overlaps(&disk))) {
         return Err(LunError::DiskOfVm);
     }
+    if lun.holder_count() > partitions.len() {
+        return Err(LunError::InUse);
+    }
     for partition in &partitions {
         open_unused(&partition.device)?;
     }

@@ -423,6 +423,8 @@ fn a_node_without_the_storage_network_is_no_successor_and_holds_no_drain_up() {
     assert!(!it.model.state.is_handing_over_lun(N2));
     it.silence(&[N1]);
     assert_eq!(it.next_server(), Some((N1, 0)), "it is also tried last");
+    it.round();
+    assert_eq!(it.model.state.successors(it.lun()), [N2], "a move says nothing new about it");
 }
 
 #[test]

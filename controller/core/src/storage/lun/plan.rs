@@ -3,7 +3,7 @@
 //! The nodes' probes of the server decide whether it has failed, not its agent's renewals. So a server stays while its
 //! agent restarts, or while only the controllers cannot reach it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bellwether_types::lun::LunTimes;
 use bellwether_types::{BootId, NodeId};
@@ -70,6 +70,8 @@ pub struct Watch {
     no_planned_move_until: u64,
     /// The nodes that looked able, but whose server did not start: in which boot, and until when that counts.
     doubted: BTreeMap<NodeId, (BootId, u64)>,
+    /// The nodes that did not hear the server when the others last did. They count as no successors.
+    cut_off: BTreeSet<NodeId>,
     /// The online nodes without a recent report. Such a node holds a decision up only for a while.
     unreported_since: BTreeMap<NodeId, u64>,
 }
@@ -126,8 +128,9 @@ impl Watch {
         });
         let mut health = round.health(is_served);
         if verdict == Verdict::Answers {
-            health.able.retain(|node| !round.is_cut_off(*node));
+            self.cut_off = reports.keys().copied().filter(|it| round.is_cut_off(*it)).collect();
         }
+        health.able.retain(|node| !self.cut_off.contains(node));
         for node in self.doubted.keys() {
             health.able.remove(node);
             let name = round.state.node_name(*node);
@@ -257,12 +260,12 @@ impl Watch {
     }
 
     fn choose(&self, round: &Round<'_>, allows: impl Fn(NodeId) -> bool) -> Option<NodeId> {
-        let Round { state, lun, reports, .. } = *round;
+        let Round { state, reports, .. } = *round;
         let able = reports.iter().filter(|(node, report)| report.is_able && allows(**node));
         let best = able.min_by_key(|&(&node, report)| {
             (
                 self.failed.iter().rposition(|it| *it == node),
-                self.doubted.contains_key(&node) || !lun.health.able.contains(&node),
+                self.doubted.contains_key(&node) || self.cut_off.contains(&node),
                 state.is_leaving_service(node),
                 std::cmp::Reverse(report.paths_up.min(2)),
                 round.has_needed_controller(node),
