@@ -74,6 +74,7 @@ mod stalled_console;
 mod standby;
 mod state_files;
 mod storage_full;
+mod storage_hung;
 mod tasks;
 mod thin;
 mod torture;
