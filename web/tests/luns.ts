@@ -177,11 +177,14 @@ async function inspect(page: Page, name: string, subject: Locator): Promise<stri
 const card = (page: Page, title: string) =>
   page.locator('.card').filter({ has: page.getByRole('heading', { name: title, exact: true }) });
 
-async function listsNoLuns(page: Page): Promise<string[]> {
+async function listsRealLuns(page: Page): Promise<string[]> {
   const luns = card(page, 'SAN LUNs');
   await visit(page, '/storages');
+  const reply = page.waitForResponse((it) => new URL(it.url()).pathname.endsWith('/luns'));
   await button(luns, 'Show LUNs').click();
-  await shows(luns, 'No node sees a LUN');
+  // The nodes list this machine's own SCSI disks, if it has any.
+  const real = (await (await reply).json()) as Schema<'ListLunsReply'>;
+  await shows(luns, real.luns[0]?.wwid ?? 'No node sees a LUN');
   assert.deepEqual(await luns.locator('.notice').allInnerTexts(), []);
   return inspect(page, 'luns-empty', luns);
 }
@@ -270,7 +273,7 @@ export function addLuns(browser: Browser): void {
   step('SAN LUNs are listed and added, and a storage shows how its LUN is served', async () => {
     const page = await logIn(browser, 1);
     try {
-      const found = await listsNoLuns(page);
+      const found = await listsRealLuns(page);
       const changes = await simulateSan(page);
       found.push(...(await listsLuns(page)));
       found.push(...(await erasesLun(page, changes)));
