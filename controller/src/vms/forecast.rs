@@ -78,7 +78,10 @@ pub async fn what_if(
 fn note_luns(state: &State, nodes: &BTreeSet<NodeId>, are_lost: bool, forecast: &mut v1::Forecast) {
     let has_quorum = forecast.quorum.is_none_or(|it| it.kept);
     for (lun, has_successor) in state.luns_without(nodes, are_lost) {
-        let (name, vms) = (state.lun_name(lun), state.vms_running_on_lun(lun));
+        let name = state.lun_name(lun);
+        // The VMs of a lost host do not stall, but stop.
+        let survives = |vm: &&Vm| vm.runs_on().is_some_and(|it| !are_lost || !nodes.contains(&it));
+        let vms = state.vms.values().filter(survives).filter(|vm| state.uses_lun(vm, lun)).count();
         if has_successor && has_quorum {
             let note = format!(
                 "Another node would serve {name}. Running VMs that stall until then: {vms}."

@@ -11,6 +11,7 @@ use crate::maintenance::rolling::{
 };
 use crate::maintenance::shutdown::{Departure, ShutdownChange};
 use crate::members::voters::Voters;
+use crate::placement::forecast::{Pace, Scenario, forecast};
 use crate::placement::policy::HostShutdown;
 use crate::storage::catalog::{CatalogChange, Storage};
 use crate::storage::lun::plan::{LunReport, Reports, Round, Watch};
@@ -287,6 +288,21 @@ fn a_drain_moves_the_server_before_any_vm() {
     it.model.settle(20);
     assert_ne!(it.node_of(vm), N2);
     assert_eq!(it.phase(N2), NodePhase::Maintenance);
+}
+
+#[test]
+fn a_forecast_moves_the_server_before_the_vms() {
+    let (timing, times) = (Timing::default(), LunTimes::of(Timing::default().lease_ms));
+    let downtime_ms = |host: NodeId, scenario: Scenario| {
+        let model = Cluster::with_vm_on(host).0.model;
+        let predicted = forecast(&model.state, &timing, &Pace::default(), scenario, model.now);
+        assert_eq!((predicted.stuck, predicted.moves.len()), (vec![], 1));
+        predicted.moves[0].downtime_ms
+    };
+    downtime_ms(N2, Scenario::Drain([N2].into()));
+    let with_server = downtime_ms(N2, Scenario::NodesDown([N2].into()));
+    let without = downtime_ms(N3, Scenario::NodesDown([N3].into()));
+    assert!(with_server >= without + times.takeover_ms, "{with_server} and {without} ms");
 }
 
 #[test]

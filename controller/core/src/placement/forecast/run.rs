@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bellwether_converge::{Estimate, RoundDecision};
+use bellwether_types::lun::LunTimes;
 use bellwether_types::{Arbiter, FenceProof, NodeId, StateFileRef, TaskId, VmState};
 
 use super::{Move, NEW_VM, Pace, Scenario, copy};
@@ -29,6 +30,13 @@ struct PendingCommand {
     answer: Option<(u64, StepEvent)>,
 }
 
+/// A simulated change of a LUN's server.
+struct LunMove {
+    to: NodeId,
+    /// When the successor lets files be opened.
+    ends_at: u64,
+}
+
 pub(super) struct Run<'a> {
     pub state: State,
     observed: Observed,
@@ -44,6 +52,8 @@ pub(super) struct Run<'a> {
     stopped: BTreeMap<TaskId, u64>,
     /// Nodes whose simulated report is out of date, and must be rebuilt instead of repeated.
     stale: BTreeSet<NodeId>,
+    /// By WWID.
+    lun_moves: BTreeMap<String, LunMove>,
     pub moves: Vec<Move>,
 }
 
@@ -67,6 +77,7 @@ impl<'a> Run<'a> {
             orders: BTreeMap::new(),
             stopped: BTreeMap::new(),
             stale: state.nodes.keys().copied().collect(),
+            lun_moves: BTreeMap::new(),
             moves: Vec::new(),
             state: copy,
         }
@@ -119,8 +130,10 @@ impl<'a> Run<'a> {
 
     /// Runs until nothing is left to do. Returns false if it reaches a limit first.
     pub fn play_out(&mut self) -> bool {
+        self.begin_lun_moves();
         for _ in 0..MOMENTS_MAX {
             self.report();
+            self.end_lun_moves();
             self.fence();
             let planned = self.plan();
             let answered = self.take_answers();
@@ -159,6 +172,52 @@ impl<'a> Run<'a> {
                 }
             }
         }
+    }
+
+    /// Gives each LUN whose server is lost or drained a successor, if it has one.
+    fn begin_lun_moves(&mut self) {
+        let times = LunTimes::of(self.timing.lease_ms);
+        for lun in self.state.live_luns() {
+            let Some(server) = lun.server else { continue };
+            let mut successors = self.state.successors(lun);
+            successors.retain(|it| !self.dead.contains(it));
+            let takes_ms = if self.dead.contains(&server) {
+                times.silent_after_ms + times.takeover_ms + times.search_ms
+            } else if self.state.is_leaving_service(server) {
+                successors.retain(|it| !self.state.is_leaving_service(*it));
+                times.gate_ms
+            } else {
+                continue;
+            };
+            if let Some(&to) = successors.first() {
+                self.lun_moves
+                    .insert(lun.wwid.clone(), LunMove { to, ends_at: self.now + takes_ms });
+            }
+        }
+    }
+
+    fn end_lun_moves(&mut self) {
+        for lun in &mut self.state.luns {
+            if let Some(moving) = self.lun_moves.get(&lun.wwid)
+                && moving.ends_at <= self.now
+            {
+                lun.server = Some(moving.to);
+                lun.previous = None;
+                self.lun_moves.remove(&lun.wwid);
+                self.last_change = self.now;
+            }
+        }
+    }
+
+    /// When a node can next open all files of a VM.
+    fn storage_ready_at(&self, vm: &Vm) -> u64 {
+        let mut ready_at = self.now;
+        for lun in self.state.live_luns().filter(|lun| self.state.uses_lun(vm, lun)) {
+            if let Some(moving) = self.lun_moves.get(&lun.wwid) {
+                ready_at = ready_at.max(moving.ends_at);
+            }
+        }
+        ready_at
     }
 
     fn fenced_at(&self) -> Option<u64> {
@@ -273,7 +332,7 @@ impl<'a> Run<'a> {
         let answer = if self.dead.contains(&node) {
             None
         } else {
-            Some((self.now + takes_ms + self.pace.commit_ms, event))
+            Some((self.storage_ready_at(vm) + takes_ms + self.pace.commit_ms, event))
         };
         if matches!(action, Action::Seal { .. }) {
             self.stopped.insert(id, self.now);
@@ -379,7 +438,8 @@ impl<'a> Run<'a> {
         let lost = lost.filter_map(|id| self.state.vms.get(&id)?.unprotected.as_ref());
         let standbys = lost.filter(|it| it.at >= self.start).map(|it| it.at + it.delay_ms());
         let standbys = standbys.filter(|at| *at > self.now);
-        answers.chain(pauses).chain(silent).chain(fenced).chain(standbys).min()
+        let luns = self.lun_moves.values().map(|it| it.ends_at);
+        answers.chain(pauses).chain(silent).chain(fenced).chain(standbys).chain(luns).min()
     }
 }
 

@@ -107,7 +107,7 @@ impl State {
     }
 
     /// Whether a node is drained or shuts down, and so should serve nothing.
-    pub(super) fn is_leaving_service(&self, node: NodeId) -> bool {
+    pub(crate) fn is_leaving_service(&self, node: NodeId) -> bool {
         self.nodes.get(&node).is_some_and(|it| it.cordoned)
     }
 
