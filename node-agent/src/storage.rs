@@ -3,6 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use bellwether_claim::StorageClass;
 use bellwether_claim::identity::ACCEPTED_SUFFIX;
 use bellwether_member::{STORAGE_MARK, storage_owner};
 use bellwether_types::{ClusterId, Epoch, VmId, thin};
@@ -106,11 +107,11 @@ pub fn require_owner(storage: &Path, ours: ClusterId) -> Result<(), StorageError
 
 /// Refuses a file system whose locks do not exclude other nodes.
 pub fn require_arbiter(path: &Path) -> Result<(), StorageError> {
-    let class = bellwether_claim::check_mount(path)?;
-    if class.is_arbiter() {
-        Ok(())
-    } else {
-        Err(StorageError::NoArbiter { path: path.into(), class: format!("{class:?}") })
+    match bellwether_claim::check_mount(path)? {
+        StorageClass::Unproven { fs_type } => {
+            Err(StorageError::NoArbiter { path: path.into(), class: fs_type })
+        }
+        StorageClass::Local | StorageClass::NfsV4 | StorageClass::CephFs => Ok(()),
     }
 }
 

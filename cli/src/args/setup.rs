@@ -24,7 +24,7 @@ use clap::Args;
 pub struct SetupArgs {
     /// An existing directory for disks and VM state; further hosts must mount it at the same path [default: a new
     /// local directory, /var/lib/bellwether/storage]
-    #[arg(long, value_name = "DIR", conflicts_with_all = ["ceph_disk", "lun"])]
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["ceph_disk", "lun", "lun_network"])]
     pub storage: Option<PathBuf>,
     #[command(flatten)]
     pub san: super::LunArgs,

@@ -22,7 +22,7 @@ pub enum StorageCommand {
         name: String,
         /// Its absolute path on the nodes
         #[arg(long, value_name = "DIR", value_parser = node_directory)]
-        #[arg(required_unless_present = "lun", conflicts_with = "lun")]
+        #[arg(required_unless_present = "lun", conflicts_with_all = ["lun", "lun_network", "erase"])]
         path: Option<PathBuf>,
         #[command(flatten)]
         san: LunArgs,
@@ -76,7 +76,7 @@ pub enum StorageCommand {
         name: String,
         /// The absolute path of an existing, empty directory on the node
         #[arg(long, value_name = "DIR", value_parser = node_directory)]
-        #[arg(required_unless_present = "lun", conflicts_with = "lun")]
+        #[arg(required_unless_present = "lun", conflicts_with_all = ["lun", "lun_network", "erase"])]
         to: Option<PathBuf>,
         #[command(flatten)]
         san: LunArgs,
@@ -108,8 +108,7 @@ pub struct LunArgs {
 }
 
 fn wwid(text: &str) -> Result<String, &'static str> {
-    parse_wwid(text)
-        .ok_or("give a WWID as `multipath -ll` or `bell storage luns` shows it, not a device")
+    parse_wwid(text).ok_or("give a WWID as `multipath -ll` or `bell storage luns` shows it")
 }
 
 /// Requires an absolute path, because this machine's working directory means nothing on the nodes.

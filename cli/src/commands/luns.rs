@@ -60,13 +60,17 @@ pub async fn list(session: &Session<'_>, cluster: &Cluster) -> Result<(), Failur
     let reply = cluster.query("list the LUNs", &Subject::Cluster, call).await?;
     let mut table = Table::new(&["WWID", "SIZE", "MODEL", "PATHS UP", "STATE"]);
     for lun in &reply.luns {
-        let separator = if lun.detail.is_empty() { "" } else { ": " };
+        let state = match (lun.state.as_str(), lun.detail.as_str()) {
+            ("storage", "") => "mounted without a storage; add it again".to_owned(),
+            (state, "") => state.replace('_', " "),
+            (state, detail) => format!("{}: {detail}", state.replace('_', " ")),
+        };
         table.row(vec![
             lun.wwid.clone(),
             describe(lun.bytes),
             lun.model.clone(),
             paths_up(&lun.nodes),
-            format!("{}{separator}{}", lun.state.replace('_', " "), lun.detail),
+            state,
         ]);
     }
     let json = reply.luns.iter().map(ToJson::to_json).collect();

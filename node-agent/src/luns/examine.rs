@@ -48,7 +48,7 @@ pub fn examine(
     request: &v1::ExamineLunsRequest,
     in_use: &[String],
 ) -> Result<v1::ExaminedLuns> {
-    if !request.path.is_empty() {
+    if !request.path.is_empty() && !in_use.contains(&request.wwid) {
         check_host()?;
         network::parent(&request.network, node.address)?;
         check_mount_point(&request.path)?;

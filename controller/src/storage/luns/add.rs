@@ -121,11 +121,10 @@ async fn add(
             Some(lun) => drop(task.commit(step, Change::Lun(LunChange::Add(lun))).await?),
             None => {
                 task.note(step).await?;
-                notes.push(format!(
-                    "the cluster had this LUN already, so any files that it has there were kept; to erase them, first \
-                     remove the storage, or run `bell storage remove {}` if it has none",
-                    wanted.wwid
-                ));
+                notes.push("the cluster had this LUN already, so its files were kept".to_owned());
+                if wanted.may_erase {
+                    notes.push("to erase them, remove the storage, and add it again".to_owned());
+                }
             }
         }
     }
@@ -159,6 +158,12 @@ async fn check(controller: &Controller, name: &str, wanted: &Wanted) -> Result<C
     let Wanted { wwid, path, network, .. } = wanted;
     {
         let state = controller.state();
+        if state.is_recovering() {
+            return Err(Error::refused(
+                "the cluster is recovering, and may yet find this LUN; retry once `bell cluster status` shows that it \
+                 has recovered",
+            ));
+        }
         // An earlier attempt has ended before it added the storage. The server refuses data that was not to be erased.
         let is_unfinished = state.lun(wwid).is_some_and(|it| {
             state.storage_on(it).is_none() && (&it.path, it.network) == (path, *network)

@@ -96,9 +96,11 @@ pub enum Error {
     NoHostKey,
     #[error("Ceph is still mounted as {user}, from before this host joined again; reboot the host")]
     MountedAsFormerHost { user: String },
-    #[error("Ceph cannot be mounted at {path}, which leads through a file or a symbolic link")]
+    #[error(
+        "the storage cannot be mounted at {path}, which leads through a file or a symbolic link"
+    )]
     MountPointIndirect { path: String },
-    #[error("Ceph cannot be mounted at {path}; unmount or remove what is there")]
+    #[error("the storage cannot be mounted at {path}; unmount or move away what is there")]
     MountPointInUse { path: String },
     #[error("another file system is mounted at {path}; unmount it")]
     OtherFileSystem { path: PathBuf },

@@ -28,13 +28,6 @@ pub enum StorageClass {
     Unproven { fs_type: String },
 }
 
-impl StorageClass {
-    /// Whether locks on this storage can be trusted to decide which node runs a VM.
-    pub fn is_arbiter(&self) -> bool {
-        !matches!(self, Self::Unproven { .. })
-    }
-}
-
 /// Why a mount is refused.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum MountProblem {
@@ -188,7 +181,6 @@ mod tests {
         assert_eq!(nfs("nfs4", NFS4), Ok(StorageClass::NfsV4));
         let fuse = classify(&table("fuse.sshfs", "rw,user_id=0"), 361, 0x6573_5546).unwrap();
         assert_eq!(fuse, StorageClass::Unproven { fs_type: "fuse.sshfs".into() });
-        assert!(!fuse.is_arbiter() && StorageClass::NfsV4.is_arbiter());
         assert_eq!(mount_point(&table("nfs4", NFS4), 361), Some("/srv/with\\040space"));
     }
 
