@@ -106,6 +106,7 @@ const AGENT: Package = Package {
             Source::File("deploy/systemd/bellwether-luns.service"),
             "/usr/lib/systemd/system/bellwether-luns.service",
         ),
+        (Source::File("deploy/modprobe/bellwether.conf"), "/usr/lib/modprobe.d/bellwether.conf"),
         (Source::Script("deploy/systemd/unmount-luns"), "/usr/lib/bellwether/unmount-luns"),
         (Source::Script("deploy/systemd/stop-guests"), "/usr/lib/bellwether/stop-guests"),
         (Source::File("deploy/config/agent.toml"), "/etc/bellwether/agent.toml"),

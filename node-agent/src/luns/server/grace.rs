@@ -6,13 +6,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bellwether_agent_core::grace::Awaited;
-use bellwether_claim::Claim;
+use bellwether_claim::{Claim, ClaimRecord};
 use bellwether_proto::v1;
 use bellwether_types::NodeId;
 use bellwether_types::lun::LunTimes;
 
 use super::await_next_poll;
 use super::clients::Clients;
+use super::delegations;
 use super::gate::{Gate, INTERFACE};
 use super::nfsd::{Nfsd, set_from_child};
 use crate::luns::error::{Context, Result};
@@ -25,12 +26,16 @@ const ANY_PORT: u16 = 9;
 pub struct Grace {
     dir: ServerDir,
     end_grace: PathBuf,
-    claims: PathBuf,
+    export: PathBuf,
+    /// `None` if a claim could not be read.
+    claims_without_promise: Option<Vec<ClaimRecord>>,
     network: Network,
     times: LunTimes,
 }
 
 impl Grace {
+    /// Call this before the NFS server starts. A client can get a delegation when it reclaims a file, and cannot return
+    /// that during the grace period. Opening the file here would then block.
     pub fn new(
         dir: ServerDir,
         nfsd: &Nfsd,
@@ -41,7 +46,8 @@ impl Grace {
         Self {
             dir,
             end_grace: nfsd.file("v4_end_grace"),
-            claims: export.join("claims"),
+            export: export.to_owned(),
+            claims_without_promise: claims_without_promise(&export.join("claims")),
             network,
             times,
         }
@@ -49,6 +55,7 @@ impl Grace {
 
     pub fn run(&self, gate: &Gate, clients: &Clients) {
         let mut answered = BTreeSet::new();
+        let mut has_recalled = false;
         while !gate.is_removed() {
             let Some(opened) = gate.opened() else {
                 await_next_poll(Duration::from_millis(5));
@@ -67,6 +74,10 @@ impl Grace {
             }
             if let Err(error) = outcome {
                 tracing::warn!(%error, "cannot shorten the grace period");
+            }
+            if awaited.is_none() && !has_recalled {
+                has_recalled = true;
+                delegations::recall_from_runners(&self.export);
             }
             let pause_ms = if awaited.is_some() { self.times.probe_ms } else { self.times.gate_ms };
             await_next_poll(Duration::from_millis(pause_ms));
@@ -116,17 +127,30 @@ impl Grace {
         Ok(())
     }
 
-    /// Whether each claim on this LUN that a node may still hold has a pause promise. If the claims are elsewhere, their
-    /// locks are not at stake.
+    /// Whether each claim on this LUN that a node may still hold has a pause promise.
     fn has_promises(&self, client: &v1::LunClient) -> bool {
-        let Ok(entries) = std::fs::read_dir(&self.claims) else { return !self.claims.exists() };
-        let paths = entries.flatten().map(|it| it.path());
-        paths.filter(|it| it.extension().is_some_and(|it| it == "claim")).all(|path| {
-            Claim::inspect(&path).is_ok_and(|(slot, _)| {
-                let is_past = client.past_boot_ids.contains(&slot.record.boot_id.to_string());
-                let is_its = slot.record.node.0 == client.node && !is_past;
-                !is_its || slot.promise.is_some()
-            })
+        let Some(claims) = &self.claims_without_promise else { return false };
+        !claims.iter().any(|claim| {
+            claim.node.0 == client.node
+                && !client.past_boot_ids.contains(&claim.boot_id.to_string())
         })
     }
+}
+
+/// Returns `None` if a claim cannot be read. If the claims are on another storage, their locks are not at stake.
+fn claims_without_promise(directory: &Path) -> Option<Vec<ClaimRecord>> {
+    let mut records = Vec::new();
+    if !directory.exists() {
+        return Some(records);
+    }
+    for entry in std::fs::read_dir(directory).ok()? {
+        let path = entry.ok()?.path();
+        if path.extension().is_some_and(|it| it == "claim") {
+            let (slot, _) = Claim::inspect(&path).ok()?;
+            if slot.promise.is_none() {
+                records.push(slot.record);
+            }
+        }
+    }
+    Some(records)
 }

@@ -11,6 +11,7 @@
 //! server hangs, it stops.
 
 mod clients;
+mod delegations;
 mod file_system;
 mod gate;
 mod grace;
@@ -216,12 +217,12 @@ impl Server {
         let clients =
             Arc::new(clients::Clients::new(records, nfsd, self.network, Arc::clone(gate)));
         let mut admitted = nfsd.admit(&[], &self.dir.config()?.clients)?;
+        let grace = grace::Grace::new(self.dir.clone(), nfsd, self.network, self.times, &export);
         nfsd.start(&export, &clients)?;
         self.answer_probes()?;
         watch.start(gate, file_system, self.times)?;
         self.note(v1::LunServerStatus::default());
         tracing::info!(wwid = self.lun.wwid, epoch = self.lun.epoch, "serving the LUN");
-        let grace = grace::Grace::new(self.dir.clone(), nfsd, self.network, self.times, &export);
         let (opened, waiting) = (Arc::clone(gate), Arc::clone(&clients));
         spawn("grace", move || grace.run(&opened, &waiting))?;
         let (growing, host) = (Arc::clone(file_system), self.host.clone());
