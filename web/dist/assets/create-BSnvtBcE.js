@@ -1,1 +1,0 @@
-export{M as Create}from"./app-l0f-tDOi.js";

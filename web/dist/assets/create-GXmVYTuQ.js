@@ -1,0 +1,1 @@
+export{M as Create}from"./app-CY_HK26Z.js";

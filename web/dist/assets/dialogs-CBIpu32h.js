@@ -1,0 +1,1 @@
+export{n as CreateNetwork}from"./dialogs-B4uRCN4C.js";

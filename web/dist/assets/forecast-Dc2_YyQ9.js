@@ -1,1 +1,0 @@
-export{n as WhatIf}from"./forecast-BA8vDs8S.js";

@@ -1,1 +1,0 @@
-export{t as AddHost,n as controllerRemoval}from"./members-C4wXt-Pz.js";

@@ -1,0 +1,1 @@
+export{t as EditPool,n as Pools}from"./pools-TzvtUdM6.js";

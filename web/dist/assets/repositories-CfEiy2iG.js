@@ -1,0 +1,1 @@
+export{t as AddRepository}from"./repositories-CDAT_loY.js";

@@ -1,1 +1,0 @@
-export{t as AddRepository}from"./repositories-Dlh83JYg.js";

@@ -1,1 +1,0 @@
-export{t as Invite}from"./sites-v29pfq9u.js";

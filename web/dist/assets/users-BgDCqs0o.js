@@ -1,1 +1,0 @@
-export{t as CreateUser}from"./users-9dQv5-JX.js";
