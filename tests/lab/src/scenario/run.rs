@@ -85,7 +85,7 @@ pub struct Runner<'a> {
     pub(super) last_event: u64,
     /// The pre-copy rate limit, if this scenario has set one.
     pub(super) pace_mib_s: u32,
-    /// What the current step's shell command has printed.
+    /// The standard output of the current step's shell command.
     pub(super) output: String,
 }
 
