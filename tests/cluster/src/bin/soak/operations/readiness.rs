@@ -1,10 +1,10 @@
 //! Checks that `bell protection` tells the truth: what it calls ready works, and what is broken is not ready.
 
 use anyhow::{Context, Result, ensure};
-use bellwether_cluster_tests::backup::files_below;
 use bellwether_cluster_tests::wait_for;
 use serde_json::Value;
 
+use super::vms::await_removal_of_own_files;
 use crate::choice::require;
 use crate::compare::{items, read, same, text, writable_disks};
 use crate::driver::{Scope, Soak};
@@ -111,17 +111,12 @@ pub async fn check_probe(soak: &Soak, site: usize, original: &Vm) -> Result<()> 
 }
 
 pub async fn delete_probe(soak: &mut Soak, site: usize) -> Result<()> {
-    if soak.query(site, &format!("vm show {PROBE}")).await?["state"] != "stopped" {
+    let shown = soak.query(site, &format!("vm show {PROBE}")).await?;
+    if shown["state"] != "stopped" {
         soak.command(site, &format!("vm stop {PROBE} --yes")).await?;
     }
     soak.command(site, &format!("vm delete {PROBE} --delete-disks --yes")).await?;
-    // The leader removes the files later. A recovery before that would adopt them as disks.
-    let (root, prefix) = (soak.pair.cluster(site).root(), format!("disks/{PROBE}-"));
-    wait_for("the probe's files to be removed", soak.timeout, async || {
-        let is_left = files_below(root).iter().any(|it| it.to_string_lossy().contains(&prefix));
-        Ok(if is_left { None } else { Some(()) })
-    })
-    .await?;
+    await_removal_of_own_files(soak, site, &shown).await?;
     soak.verify(site, Scope::Site).await
 }
 

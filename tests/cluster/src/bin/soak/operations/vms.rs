@@ -5,7 +5,7 @@ use std::fs;
 use anyhow::{Context, Result, ensure};
 use bellwether_cluster_tests::wait_for;
 use bellwether_types::vm::settings::Purpose;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{Need, Operation};
 use crate::OVERDUE_AFTER;
@@ -426,13 +426,32 @@ async fn delete(soak: &mut Soak) -> Result<()> {
 }
 
 pub async fn delete_vm(soak: &mut Soak, vm: &Vm) -> Result<()> {
+    let shown = soak.query(vm.site, &format!("vm show {}", vm.name)).await?;
     if soak.rng.one_in(2) {
         let line = format!("vm delete {} --delete-disks --yes", vm.name);
-        return soak.step(vm.site, line).changes(|model| model.remove(vm.key)).await;
+        soak.step(vm.site, line).changes(|model| model.remove(vm.key)).await?;
+    } else {
+        let effect = |model: &mut Model| {
+            model.set_disks(vm.key, Vec::new());
+            model.remove(vm.key);
+        };
+        soak.step(vm.site, format!("vm delete {} --yes", vm.name)).changes(effect).await?;
     }
-    let effect = |model: &mut Model| {
-        model.set_disks(vm.key, Vec::new());
-        model.remove(vm.key);
+    await_removal_of_own_files(soak, vm.site, &shown).await
+}
+
+/// Waits until the leader has removed the seed, NVRAM and kernel of a deleted VM, unless another VM uses them. They are
+/// in no list meanwhile, and a recovery would adopt them as disks.
+pub async fn await_removal_of_own_files(soak: &Soak, site: usize, deleted: &Value) -> Result<()> {
+    let spec = &deleted["spec"];
+    let mut paths = Vec::from_iter(items(&spec["disks"]).iter().map(|disk| text(&disk["path"])));
+    paths.push(text(&spec["kernel"]));
+    paths.retain(|path| ["/seeds/", "/nvram/", "/kernels/"].iter().any(|it| path.contains(it)));
+    let are_removed = |others: Value| {
+        for path in &paths {
+            ensure!(!fs::exists(path)? || others.to_string().contains(path), "{path} is left");
+        }
+        Ok(())
     };
-    soak.step(vm.site, format!("vm delete {} --yes", vm.name)).changes(effect).await
+    soak.until(site, "vm list", are_removed).await
 }
