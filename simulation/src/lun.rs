@@ -275,6 +275,7 @@ impl Model {
             paths_up: 2,
             is_able: true,
             is_mounted: member.mounted_in == Some(boot_id),
+            lacks_link: false,
             heard: member.heard,
             silent_ms: member.silent_ms,
             starting: starting.map(|it| it.epoch),

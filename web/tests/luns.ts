@@ -100,19 +100,14 @@ const NO_PROGRESS: Schema<'WorkProgress'> = {
   task: 0,
   notes: [],
   checks: [],
+  mount_point: '',
 };
 
-function mounted(storage: string, path: string): Schema<'Volume'> {
-  const texts = { name: '', source: '', pool: '' };
-  const others = { bytes: 0, used_by: [] as string[], created_at_ms: 0, task: 0, expires_ms: 0, encrypted: false };
-  return { ...texts, ...others, kind: 'disk', state: 'ready', storage, path };
-}
-
 /** Answers with the server-sent events of a task that succeeds. */
-function finishTask(route: Route, step: string, volume: Schema<'Volume'> | null): Promise<void> {
+function finishTask(route: Route, step: string, mount_point: string): Promise<void> {
   const messages: Schema<'WorkProgress'>[] = [
     { ...NO_PROGRESS, step, task: 900_000 },
-    { ...NO_PROGRESS, done: true, volume },
+    { ...NO_PROGRESS, done: true, mount_point },
   ];
   const events = messages.map((it) => `data: ${JSON.stringify(it)}\n\n`).join('');
   return route.fulfill({ contentType: 'text/event-stream', body: `${events}event: end\ndata: {}\n\n` });
@@ -137,12 +132,12 @@ async function simulateSan(page: Page): Promise<Change[]> {
     const body = route.request().postDataJSON() as { name: string; wwid: string };
     changes.push({ route: '/luns', body });
     added.set(body.wwid, body.name);
-    return finishTask(route, 'preparing the LUN on node1', mounted(body.name, mountPoint(body.wwid)));
+    return finishTask(route, 'preparing the LUN on node1', mountPoint(body.wwid));
   });
   await page.route('**/api/v1/cluster/move-storage', (route) => {
     changes.push({ route: '/cluster/move-storage', body: route.request().postDataJSON() });
     added.set(BLANK, 'default');
-    return finishTask(route, 'copying', null);
+    return finishTask(route, 'copying', '');
   });
   await page.route('**/api/v1/storages', (route) => {
     const storages = added.has(HAS_DATA) ? [...real.storages, STORAGE] : real.storages;

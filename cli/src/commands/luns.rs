@@ -52,7 +52,7 @@ pub async fn add(
     let stream = cluster.change(what, &Subject::Cluster, call).await?;
     let done = work::follow(session, cluster, what, &Subject::Cluster, stream).await?;
     done.notes.iter().for_each(|note| session.output.warning(note));
-    Ok(done.volume.unwrap_or_default().path)
+    Ok(done.mount_point)
 }
 
 pub async fn list(session: &Session<'_>, cluster: &Cluster) -> Result<(), Failure> {
@@ -95,10 +95,8 @@ fn paths_up(nodes: &[v1::LunNode]) -> String {
 
 /// The LUNs that are storages, by the storages' names. There are none for a user who may not see them.
 pub async fn in_use(cluster: &Cluster) -> Result<BTreeMap<String, v1::StorageLun>, Failure> {
-    let call = async |mut client: Storages| match client
-        .list_storages(v1::ListStoragesRequest::default())
-        .await
-    {
+    let request = v1::ListStoragesRequest { only_luns: true, ..Default::default() };
+    let call = async |mut client: Storages| match client.list_storages(request.clone()).await {
         Err(status) if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) => {
             Ok(Response::new(v1::ListStoragesReply::default()))
         }
@@ -127,14 +125,13 @@ pub fn summary(storage: &str, lun: &v1::StorageLun) -> String {
 
 /// Adds the lines about a storage's LUN.
 pub fn show(sheet: &mut Sheet, lun: &v1::StorageLun) {
-    sheet
-        .add("LUN", &lun.wwid)
-        .add("Server", format!("{} ({})", lun.server, lun.condition))
-        .add(
-            "Successors",
-            if lun.successors.is_empty() { "none".into() } else { lun.successors.join(", ") },
-        )
-        .add("If it is lost", &lun.if_server_lost);
+    sheet.add("LUN", &lun.wwid).add("Server", format!("{} ({})", lun.server, lun.condition)).add(
+        "Successors",
+        if lun.successors.is_empty() { "none".into() } else { lun.successors.join(", ") },
+    );
+    if lun.condition == "served" {
+        sheet.add("If it is lost", &lun.if_server_lost);
+    }
     for node in &lun.nodes {
         let paths = node
             .paths

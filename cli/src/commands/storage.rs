@@ -66,7 +66,7 @@ pub async fn run(session: &Session<'_>, command: StorageCommand) -> Result<(), F
 async fn find(cluster: &Cluster, name: &str) -> Result<Vec<v1::Storage>, Failure> {
     let what =
         if name.is_empty() { "list the storages".into() } else { format!("find storage {name}") };
-    let request = v1::ListStoragesRequest { name: name.to_owned() };
+    let request = v1::ListStoragesRequest { name: name.to_owned(), only_luns: false };
     let call = async |mut client: Storages| client.list_storages(request.clone()).await;
     Ok(cluster.query(&what, &Subject::Cluster, call).await?.storages)
 }

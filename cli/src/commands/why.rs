@@ -62,7 +62,7 @@ async fn new_vm(
 }
 
 async fn storage_path(cluster: &Cluster, name: &str) -> Result<String, Failure> {
-    let request = v1::ListStoragesRequest { name: name.to_owned() };
+    let request = v1::ListStoragesRequest { name: name.to_owned(), only_luns: false };
     let call = async |mut client: Storages| client.list_storages(request.clone()).await;
     let mut reply = cluster.query("find the storage", &Subject::Cluster, call).await?;
     Ok(reply.storages.pop().unwrap_or_default().path)

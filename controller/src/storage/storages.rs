@@ -53,11 +53,14 @@ pub async fn full(controller: &Controller, limit: Duration) -> BTreeSet<String> 
 pub async fn list_storages(
     controller: &Controller,
     _: &Requester,
-    v1::ListStoragesRequest { name }: v1::ListStoragesRequest,
+    v1::ListStoragesRequest { name, only_luns }: v1::ListStoragesRequest,
 ) -> Result<v1::ListStoragesReply, Error> {
     let mut storages = controller.state().storages();
     if !name.is_empty() {
         storages = [(name.clone(), controller.state().storage(&name).map_err(refusal)?)].into();
+    }
+    if only_luns {
+        storages.retain(|_, it| controller.state().lun_at(&it.path).is_some());
     }
     let limit = LISTING_MAX.max(Duration::from_millis(controller.timing.lease_ms / 2));
     let checked =

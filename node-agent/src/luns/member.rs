@@ -185,8 +185,10 @@ impl Member {
                 .and_then(|()| self.ensure_server(lun, times, &mut starts));
             let is_running = self.dir.has_server();
             let status = self.dir.status();
+            let lacks_link = network::lacks_link(&lun.network, self.node.address);
             let report = &mut self.known.lock().report;
             report.device = device;
+            report.lacks_link = lacks_link;
             report.device_problem = outcome.err().map(|it| it.to_string()).unwrap_or_default();
             report.server = status
                 .map(|it| v1::LunServerStatus { is_starting: it.is_starting && is_running, ..it });

@@ -1,4 +1,4 @@
-//! The private network of a LUN: an IPv6 prefix from its UUID (RFC 4193), on macvlan interfaces.
+//! The private network of a LUN: an IPv6 prefix from its UUID and WWID (RFC 4193), on macvlan interfaces.
 //!
 //! So a storage needs no address from the administrator, and its server's address can move without touching a host's own.
 
@@ -19,11 +19,17 @@ pub const PROBE_PORT: u16 = 7411;
 pub struct Network(Uuid);
 
 impl Network {
+    /// An array's snapshot or clone has the UUID of its original, and the same file handles. Its WWID gives it other
+    /// addresses, so that no client can take one for the other.
     pub fn of(uuid: &str, wwid: &str) -> Result<Self> {
-        uuid.parse().map(Self).map_err(|_| LunError::BadSettings { wwid: wwid.into() })
+        let uuid: Uuid = uuid.parse().map_err(|_| LunError::BadSettings { wwid: wwid.into() })?;
+        let mut id = [0; 16];
+        let mut hasher = blake3::Hasher::new();
+        hasher.update(uuid.as_bytes()).update(wwid.as_bytes()).finalize_xof().fill(&mut id);
+        Ok(Self(Uuid::from_bytes(id)))
     }
 
-    pub fn uuid(self) -> Uuid {
+    pub fn id(self) -> Uuid {
         self.0
     }
 
@@ -128,18 +134,33 @@ pub fn parent(subnet: &str, management: IpAddr) -> Result<String> {
     Ok(found.name.split(':').next().unwrap_or_default().to_owned())
 }
 
+/// Whether the interface that carries the storage's traffic has no link, or has lost its address.
+pub fn lacks_link(subnet: &str, management: IpAddr) -> bool {
+    match parent(subnet, management) {
+        Ok(name) => {
+            let file = Path::new("/sys/class/net").join(name).join("operstate");
+            let state = std::fs::read_to_string(file).unwrap_or_default();
+            matches!(state.trim(), "down" | "lowerlayerdown")
+        }
+        Err(error) => matches!(error, LunError::NoInterface(_)),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     /// Nodes of different releases must agree on these.
     #[test]
-    fn the_addresses_follow_from_the_uuid() {
-        let network = Network::of("01234567-89ab-4def-8011-223344556677", "").unwrap();
-        assert_eq!(network.nfs().to_string(), "[fd11:2233:4455:6677:1::]:2049");
-        assert_eq!(network.client(NodeId(18)).to_string(), "fd11:2233:4455:6677::12");
+    fn the_addresses_follow_from_the_uuid_and_the_wwid() {
+        let uuid = "01234567-89ab-4def-8011-223344556677";
+        let network = Network::of(uuid, "").unwrap();
+        let copy = Network::of(uuid, "3a").unwrap();
+        assert!(copy.server() != network.server() && copy.interface() != network.interface());
+        assert_eq!(network.nfs().to_string(), "[fd1c:bf6c:6bc3:3dea:1::]:2049");
+        assert_eq!(network.client(NodeId(18)).to_string(), "fd1c:bf6c:6bc3:3dea::12");
         assert_eq!(network.node_at(network.client(NodeId(18))), Some(NodeId(18)));
         assert_eq!(network.node_at(Ipv6Addr::LOCALHOST), None);
-        assert_eq!(network.interface(), "bwlun01234567");
+        assert_eq!(network.interface(), "bwlunbeb0fce0");
     }
 }

@@ -99,6 +99,8 @@ const PARTS: &[Part] = &[
     Part("lab-san-leader", Lab, Xtask(&["lab run --storage lun san-leader"])),
     Part("lab-san-moves", Lab, Xtask(&["lab run --storage lun san-moves san-rolling san-client-lost"])),
     Part("lab-san-space", Lab, Xtask(&["lab run --storage lun san-second san-memory san-lost-quorum"])),
+    Part("lab-san-others", Lab, Xtask(&["lab run --storage lun san-link san-snapshot san-full"])),
+    Part("lab-san-maintain", Lab, Xtask(&["lab run --storage lun maintain"])),
     Part("lab-san-server", Lab, Xtask(&["lab run --storage lun san-hung san-killed san-shutdown"])),
     Part("lab-san-features", Lab, Xtask(&["lab run --storage lun san-copies san-protection san-standby"])),
     Part("lab-debian", Lab, Xtask(&["lab run debian"])),

@@ -66,6 +66,7 @@ impl Cluster {
                 paths_up: 2,
                 is_able: true,
                 is_mounted: true,
+                lacks_link: false,
                 heard: None,
                 silent_ms: 0,
                 starting: None,
@@ -204,6 +205,28 @@ fn a_tie_keeps_the_server() {
 }
 
 #[test]
+fn of_two_nodes_that_with_a_link_serves() {
+    let mut it = Cluster::of(2);
+    it.report(N2).lacks_link = true;
+    it.silence(&[N1]);
+    assert_eq!(it.next_server(), Some((N1, 0)));
+    it.answer();
+    it.silence(&[N2]);
+    assert_eq!(it.next_server(), None);
+    assert_eq!(it.model.state.successors(it.lun()), []);
+    assert!(it.lun().health.problems[0].starts_with("on n2, the storage network has no link"));
+}
+
+#[test]
+fn nodes_without_a_link_do_not_outvote_the_server() {
+    let mut it = Cluster::of(3);
+    it.silence(&[N1, N3]);
+    it.report(N1).lacks_link = true;
+    it.report(N3).lacks_link = true;
+    assert_eq!(it.next_server(), None);
+}
+
+#[test]
 fn a_restarted_agent_and_a_management_cut_move_nothing() {
     let mut it = Cluster::of(3);
     for node in [N1, N2, N3] {
@@ -262,6 +285,7 @@ fn an_older_state_adopts_the_running_server() {
     it.round();
     assert_eq!(it.next_server(), None);
     assert_eq!((it.server(), it.lun().health.is_served), ((N3, 7), true));
+    assert!(it.model.state.events.iter().all(|it| !it.text.contains("wait")), "no VM stalls");
 }
 
 #[test]
@@ -423,9 +447,10 @@ fn a_new_lun_needs_its_own_wwid_and_directory() {
 }
 
 #[test]
-fn a_copy_of_a_lun_is_refused() {
+fn a_copy_of_a_lun_can_be_added_beside_it() {
     let mut model = Cluster::of(1).model;
-    assert_refused(model.apply(add_with_uuid("3a", "/other", WWID)), "is a copy of LUN 360014050");
+    assert_eq!(model.state.original_of_lun("3a", WWID).unwrap().wwid, WWID);
+    assert_eq!(model.apply(add_with_uuid("3a", "/other", WWID)), Outcome::Done);
 }
 
 #[test]

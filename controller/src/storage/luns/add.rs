@@ -138,14 +138,8 @@ async fn add(
             commit(controller, Change::Lun(LunChange::Remove { wwid: wanted.wwid })).await;
         return Err(error);
     }
-    let volume = v1::Volume {
-        kind: "disk".into(),
-        state: "ready".into(),
-        storage: request.name,
-        path: wanted.path.display().to_string(),
-        ..Default::default()
-    };
-    Ok(v1::WorkProgress { notes, volume: Some(volume), ..Default::default() })
+    let mount_point = wanted.path.display().to_string();
+    Ok(v1::WorkProgress { notes, mount_point, ..Default::default() })
 }
 
 struct Checked {
@@ -190,7 +184,7 @@ async fn check(controller: &Controller, name: &str, wanted: &Wanted) -> Result<C
         Error::refused(format!("LUN {wwid} cannot be used: {why}")).with_field("wwid")
     };
     let findings = Findings::collect(controller, request).await;
-    let usable = findings.judge(&controller.state(), wwid).map_err(refused)?;
+    let usable = findings.judge(wwid).map_err(refused)?;
     let own_uuid = match usable.contents {
         _ if wanted.may_erase => None,
         Contents::Blank => None,

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use bellwether_core::{Node, State};
+use bellwether_core::Node;
 use bellwether_proto::v1;
 use futures::future::join_all;
 
@@ -19,7 +19,7 @@ pub struct Findings(Vec<(String, Result<Vec<v1::ExaminedLun>, String>)>);
 #[derive(PartialEq, Eq, Debug)]
 pub enum Contents {
     Blank,
-    /// A storage of this cluster, with the UUID of its file system.
+    /// A storage of this cluster, or a copy of one, with the UUID of its file system.
     Own(String),
     /// The signatures of other data.
     Data(String),
@@ -78,7 +78,7 @@ impl Findings {
     }
 
     /// Returns why a LUN cannot become a storage, even if it is erased.
-    pub fn judge(&self, state: &State, wwid: &str) -> Result<Usable, String> {
+    pub fn judge(&self, wwid: &str) -> Result<Usable, String> {
         if let Some(problem) = self.problems().into_iter().next() {
             return Err(problem);
         }
@@ -105,9 +105,7 @@ impl Findings {
                 "the nodes read different data from it; check that nothing writes to it".into()
             );
         }
-        let contents = if let Some(original) = state.original_of_lun(wwid, &first.own_uuid) {
-            Contents::Data(format!("a copy of {}", state.lun_name(original)))
-        } else if !first.own_uuid.is_empty() {
+        let contents = if !first.own_uuid.is_empty() {
             Contents::Own(first.own_uuid.clone())
         } else if first.signatures.is_empty() {
             Contents::Blank
@@ -124,8 +122,7 @@ mod tests {
     use super::*;
 
     fn judge(other: Result<Vec<v1::ExaminedLun>, String>) -> Result<Usable, String> {
-        Findings(vec![("n1".into(), Ok(vec![blank()])), ("n2".into(), other)])
-            .judge(&State::default(), "3a")
+        Findings(vec![("n1".into(), Ok(vec![blank()])), ("n2".into(), other)]).judge("3a")
     }
 
     fn blank() -> v1::ExaminedLun {

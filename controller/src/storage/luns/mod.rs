@@ -95,15 +95,13 @@ fn reports(controller: &Controller, state: &State, lun: &Lun) -> Reports {
         }
         let answering_server =
             (report.heard_node != 0).then_some((NodeId(report.heard_node), report.heard_epoch));
-        if lun.health.is_served && report.silent_ms > 2 * controller.timing.lease_ms {
-            problems.push("the server does not answer; check the storage network".into());
-        }
         problems.retain(|it| !it.is_empty());
         let report = LunReport {
             boot_id,
             paths_up: paths.iter().filter(|it| it.is_up).count(),
             is_able: report.device_problem.is_empty(),
             is_mounted: report.is_mounted,
+            lacks_link: report.lacks_link,
             heard: answering_server,
             silent_ms: report.silent_ms,
             starting: server.is_starting.then_some(server.epoch),

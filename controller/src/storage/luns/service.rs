@@ -30,14 +30,18 @@ pub async fn list_luns(
     wwids.extend(cluster.live_luns().map(|it| it.wwid.as_str()));
     let mut luns = Vec::new();
     for wwid in wwids {
-        let (state, detail) =
-            match (cluster.lun(wwid), findings.judge(&cluster, wwid).map(|it| it.contents)) {
-                (Some(lun), _) => ("storage", cluster.storage_on(lun).unwrap_or_default()),
-                (None, Ok(Contents::Blank)) => ("blank", String::new()),
-                (None, Ok(Contents::Own(_))) => ("former_storage", String::new()),
-                (None, Ok(Contents::Data(signatures))) => ("has_data", signatures),
-                (None, Err(why)) => ("unusable", why),
-            };
+        let (state, detail) = match (cluster.lun(wwid), findings.judge(wwid).map(|it| it.contents))
+        {
+            (Some(lun), _) => ("storage", cluster.storage_on(lun).unwrap_or_default()),
+            (None, Ok(Contents::Blank)) => ("blank", String::new()),
+            (None, Ok(Contents::Own(uuid))) => {
+                let original = cluster.original_of_lun(wwid, &uuid);
+                let copy = original.map(|it| format!("a copy of {}", cluster.lun_name(it)));
+                ("former_storage", copy.unwrap_or_default())
+            }
+            (None, Ok(Contents::Data(signatures))) => ("has_data", signatures),
+            (None, Err(why)) => ("unusable", why),
+        };
         let found = findings.of(wwid);
         let device = |(node, lun): &(&str, &v1::ExaminedLun)| v1::LunNode {
             node: (*node).to_owned(),

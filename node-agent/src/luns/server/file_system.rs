@@ -97,7 +97,8 @@ impl FileSystem {
         }
         fs::create_dir_all(&self.root).at("create", &self.root)?;
         let flags = MountFlags::NOATIME | MountFlags::NODEV | MountFlags::NOSUID;
-        mount(&device, &self.root, "xfs", flags, None).at("mount", &device)?;
+        // This host may also serve a snapshot or clone of the LUN, which has the same UUID.
+        mount(&device, &self.root, "xfs", flags, c"nouuid").at("mount", &device)?;
         self.is_mounted.store(true, Ordering::SeqCst);
         if !self.export().exists() {
             DirBuilder::new().mode(0o700).create(self.export()).at("create", self.export())?;

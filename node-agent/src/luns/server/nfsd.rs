@@ -39,7 +39,7 @@ pub struct Nfsd {
 impl Nfsd {
     pub fn prepare(dir: &Path, network: Network, times: LunTimes) -> Result<Self> {
         // This is the server's scope. Clients reclaim their locks only if it stays the same.
-        let name = format!("bellwether-{}", network.uuid());
+        let name = format!("bellwether-{}", network.id());
         rustix::system::sethostname(name.as_bytes()).at("set", "the host name")?;
         // The kernel would otherwise unregister the host's NFS server there.
         if Path::new(RPCBIND_SOCKET).exists() {

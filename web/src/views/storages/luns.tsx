@@ -108,7 +108,7 @@ function removal({ wwid }: Lun, edited: () => void) {
 
 function preparation(lun: Lun): string {
   if (isOnlyMounted(lun)) return 'It is mounted already, and keeps its files. Give the same storage network as before.';
-  if (lun.state === 'former_storage') return 'It was a storage of this cluster, and keeps its files.';
+  if (lun.state === 'former_storage') return 'It holds a storage of this cluster, and keeps its files.';
   return 'The cluster formats it.';
 }
 
@@ -122,7 +122,7 @@ function Add({ lun, edited }: { lun: Lun; edited: () => void }) {
   const then = async (added: Schema<'WorkProgress'>) => {
     report(added);
     if (!values.isDefault) return;
-    const body = { path: added.volume?.path ?? '' };
+    const body = { path: added.mount_point };
     try {
       await startWork('Move the default storage', { route: '/cluster/move-storage', body }, { then: report });
     } catch (error) {
@@ -176,7 +176,7 @@ export function LunServer({ lun }: { lun: ServedLun }) {
             problems.length > 0 && ['Problems', problems.map((it) => <div key={it}>{sentence(it)}</div>)],
             ['Server', server ? nodeLink(server) : 'None'],
             ['Successors', successors.join(', ') || 'None', 'The other nodes that could serve it now.'],
-            !!server && ['If the server is lost', sentence(lun.if_server_lost)],
+            lun.condition === 'served' && ['If the server is lost', sentence(lun.if_server_lost)],
           ]}
         />
       </Card>

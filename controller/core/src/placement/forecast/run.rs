@@ -179,17 +179,15 @@ impl<'a> Run<'a> {
         let times = LunTimes::of(self.timing.lease_ms);
         for lun in self.state.live_luns() {
             let Some(server) = lun.server else { continue };
-            let mut successors = self.state.successors(lun);
-            successors.retain(|it| !self.dead.contains(it));
-            let takes_ms = if self.dead.contains(&server) {
+            let is_lost = self.dead.contains(&server);
+            let takes_ms = if is_lost {
                 times.silent_after_ms + times.takeover_ms + times.search_ms
             } else if self.state.is_leaving_service(server) {
-                successors.retain(|it| !self.state.is_leaving_service(*it));
                 times.gate_ms
             } else {
                 continue;
             };
-            if let Some(&to) = successors.first() {
+            if let Some(to) = self.state.successor_without(lun, &self.dead, is_lost) {
                 self.lun_moves
                     .insert(lun.wwid.clone(), LunMove { to, ends_at: self.now + takes_ms });
             }

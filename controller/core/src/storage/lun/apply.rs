@@ -52,14 +52,6 @@ impl State {
 
     fn add_lun(&mut self, mut lun: Lun) -> Applied {
         self.check_new_lun(&lun.wwid, &lun.path)?;
-        if let Some(original) = self.original_of_lun(&lun.wwid, &lun.uuid) {
-            return Err(Rejection::conflict(format!(
-                "LUN {} is a copy of {}; to destroy the copy's data, give --erase {}",
-                lun.wwid,
-                self.lun_name(original),
-                lun.wwid
-            )));
-        }
         if let Ok(removed) = self.lun_mut(&lun.wwid) {
             lun.epoch = lun.epoch.max(removed.epoch);
         }
@@ -110,7 +102,7 @@ impl State {
             && !is_first
         {
             let (name, node) = (self.lun_name(&lun), self.node_name(node));
-            let text = format!("{name} moves to {node}, because {why}; its VMs wait meanwhile");
+            let text = format!("{name} moves to {node}, because {why}");
             let is_planned = lun.previous.is_some_and(|it| self.is_leaving_service(it));
             let level = if is_planned { Level::Info } else { Level::Warn };
             self.event(at, level, EventSubject::default(), text);

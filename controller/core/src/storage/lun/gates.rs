@@ -45,8 +45,7 @@ impl State {
         self.live_luns().find(|it| it.wwid == wwid)
     }
 
-    /// Another LUN with this file system, of which the LUN `wwid` is thus a copy, such as a snapshot of the array. The
-    /// two would have one network address and the same file handles, so VMs would write to the wrong one.
+    /// Another LUN with this file system, of which the LUN `wwid` is thus a copy, such as a snapshot of the array.
     pub fn original_of_lun(&self, wwid: &str, uuid: &str) -> Option<&Lun> {
         self.luns.iter().find(|it| it.uuid == uuid && it.wwid != wwid)
     }
@@ -182,17 +181,23 @@ impl State {
         LunRisk::NoSuccessor { lun: self.lun_name(lun), node: self.node_name(node) }
     }
 
+    /// A successor that is none of these nodes. It may be drained only if the server is lost.
+    pub(crate) fn successor_without(
+        &self,
+        lun: &Lun,
+        nodes: &BTreeSet<NodeId>,
+        is_server_lost: bool,
+    ) -> Option<NodeId> {
+        let mut others = self.successors(lun).into_iter().filter(|it| !nodes.contains(it));
+        others.find(|it| is_server_lost || !self.is_leaving_service(*it))
+    }
+
     /// The LUNs that these nodes serve, each with whether another node could take over once they are lost, or else drained.
     pub fn luns_without(&self, nodes: &BTreeSet<NodeId>, are_lost: bool) -> Vec<(&Lun, bool)> {
         let mut affected = Vec::new();
         for lun in self.live_luns() {
             if lun.server.is_some_and(|it| nodes.contains(&it)) {
-                let mut successors = self.successors(lun);
-                successors.retain(|it| !nodes.contains(it));
-                if !are_lost {
-                    successors.retain(|it| !self.is_leaving_service(*it));
-                }
-                affected.push((lun, !successors.is_empty()));
+                affected.push((lun, self.successor_without(lun, nodes, are_lost).is_some()));
             }
         }
         affected

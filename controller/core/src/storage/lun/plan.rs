@@ -32,6 +32,8 @@ pub struct LunReport {
     /// Whether the node has what it needs to serve the LUN.
     pub is_able: bool,
     pub is_mounted: bool,
+    /// Whether its interface in the storage network is down.
+    pub lacks_link: bool,
     /// The server and epoch that last answered the node's probes.
     pub heard: Option<(NodeId, u32)>,
     /// For how long the probes have had no answer.
@@ -96,7 +98,7 @@ impl Watch {
         }
         // This state is older than the LUN's, as after a recovery.
         if let Some((node, epoch)) = round.later_server() {
-            let why = "it has served the storage since this state was saved".into();
+            let why = "that node has taken it over since this state was saved".into();
             return Some(LunChange::Appoint {
                 wwid: lun.wwid.clone(),
                 server: Some(node),
@@ -152,13 +154,16 @@ impl Watch {
         None
     }
 
-    /// A tie is in the server's favour, because a successor would do no better.
+    /// A tie is in the server's favour, because a successor would do no better. A node without a link knows that it is
+    /// the one that is cut off, so it has no vote unless all nodes lack theirs.
     fn verdict(&mut self, round: &Round<'_>) -> Verdict {
         let Round { state, reports, timing, now, .. } = *round;
         let (mut hearing, mut silent, mut unknown) = (0, 0, 0);
         let unreported = std::mem::take(&mut self.unreported_since);
+        let has_any_link = reports.values().any(|it| !it.lacks_link);
         for node in state.compute_nodes().filter(|it| it.is_online()) {
             match reports.get(&node.id) {
+                Some(it) if it.lacks_link && has_any_link => {}
                 Some(_) if round.hears(node.id) => hearing += 1,
                 // Its agent has just started.
                 Some(it) if it.heard.is_none() && !round.is_silent(it) => unknown += 1,
@@ -264,6 +269,7 @@ impl Watch {
         let able = reports.iter().filter(|(node, report)| report.is_able && allows(**node));
         let best = able.min_by_key(|&(&node, report)| {
             (
+                report.lacks_link,
                 self.failed.iter().rposition(|it| *it == node),
                 self.doubted.contains_key(&node) || self.cut_off.contains(&node),
                 state.is_leaving_service(node),
@@ -288,9 +294,10 @@ impl Round<'_> {
         })
     }
 
-    /// Whether a node has had no answer for so long that it must lack the storage network.
+    /// Whether a node has no link, or has had no answer for so long that it must lack the storage network.
     fn is_cut_off(&self, node: NodeId) -> bool {
-        self.reports.get(&node).is_some_and(|it| it.silent_ms > 2 * self.timing.lease_ms)
+        let report = self.reports.get(&node);
+        report.is_some_and(|it| it.lacks_link || it.silent_ms > 2 * self.timing.lease_ms)
     }
 
     fn has_needed_controller(&self, node: NodeId) -> bool {
@@ -310,6 +317,7 @@ impl Round<'_> {
 
     fn appoint(&self, server: Option<NodeId>, why: String) -> LunChange {
         let epoch = self.highest_epoch().saturating_add(1);
+        let why = format!("{why}; its VMs wait meanwhile");
         LunChange::Appoint { wwid: self.lun.wwid.clone(), server, epoch, why }
     }
 
@@ -333,9 +341,13 @@ impl Round<'_> {
             if report.is_able {
                 health.able.insert(id);
             }
-            health
-                .problems
-                .extend(report.problems.iter().map(|it| format!("on {}, {it}", node.name)));
+            let mut problems = report.problems.clone();
+            if report.lacks_link {
+                problems.push("the storage network has no link; check its cable and switch".into());
+            } else if old.is_served && self.is_cut_off(id) {
+                problems.push("the server does not answer; check the storage network".into());
+            }
+            health.problems.extend(problems.iter().map(|it| format!("on {}, {it}", node.name)));
         }
         health
     }

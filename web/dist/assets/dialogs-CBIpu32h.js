@@ -1,1 +1,0 @@
-export{n as CreateNetwork}from"./dialogs-B4uRCN4C.js";

@@ -1,0 +1,1 @@
+export{t as CreateDisk}from"./disks-Col1rs6J.js";

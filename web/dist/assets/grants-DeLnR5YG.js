@@ -1,0 +1,1 @@
+export{t as AddGrant}from"./grants-DzUp6lyR.js";

@@ -1,0 +1,1 @@
+export{t as AddHost,n as controllerRemoval}from"./members-BUA4jRIO.js";

@@ -1,0 +1,1 @@
+export{t as AddRepository}from"./repositories-BTUpkZjQ.js";

@@ -1,1 +1,0 @@
-export{t as Invite}from"./sites-D6_y7Af6.js";
