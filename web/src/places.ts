@@ -158,6 +158,7 @@ export const PLACES: Record<string, string | null> = {
   'storage ceph status': 'Storage › Ceph',
   'storage list': 'Storage',
   'storage luns': 'Storage › SAN LUNs',
+  'storage remove': null,
   'storage show': 'Storage › {the storage}',
 
   'task cancel': 'Tasks › {the task} › Cancel task',

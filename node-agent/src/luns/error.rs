@@ -60,6 +60,8 @@ pub enum LunError {
     GraceFailed(io::Error),
     #[error("no interface of this host has an address in {0}")]
     NoInterface(String),
+    #[error("the interface {0}, which is to carry the storage's traffic, has no link")]
+    NoLink(String),
     #[error(
         "the loopback interface cannot carry the storage's traffic; give the subnet of another as its network"
     )]

@@ -50,7 +50,10 @@ pub fn examine(
 ) -> Result<v1::ExaminedLuns> {
     if !request.path.is_empty() && !in_use.contains(&request.wwid) {
         check_host()?;
-        network::parent(&request.network, node.address)?;
+        let parent = network::parent(&request.network, node.address)?;
+        if network::lacks_link(&request.network, node.address) {
+            return Err(LunError::NoLink(parent));
+        }
         check_mount_point(&request.path)?;
     }
     let mut luns = Vec::new();

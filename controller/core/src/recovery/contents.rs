@@ -5,6 +5,7 @@ use std::path::Path;
 
 use bellwether_types::capability::REVISED_HARDWARE_3;
 use bellwether_types::encryption::KeyId;
+use bellwether_types::vm::DiskBus;
 use bellwether_types::{TaskId, VmId, thin};
 
 use super::adopt::{Adoption, Fill, FoundCopy, FoundTestVm};
@@ -104,7 +105,7 @@ pub(super) fn ended_fills(state: &State, contents: &Contents) -> BTreeSet<String
 pub(super) fn adoption(state: &State, survey: &Survey, settled: &BTreeSet<VmId>) -> Adoption {
     let contents = &survey.storage.contents;
     let (mut adoption, mut ownerless) = (Adoption::default(), BTreeSet::new());
-    let nvram_copies = nvram_copies(contents);
+    let nvram_copies = nvram_copies(state, contents);
     for copy in contents.copies.iter().chain(&nvram_copies) {
         let vm = state.vms.get(&copy.vm);
         if vm.is_some_and(|vm| !state.is_recovering() || knows(vm, copy)) {
@@ -167,24 +168,43 @@ fn missing_copies(state: &State, contents: &Contents) -> Vec<String> {
 }
 
 /// The NVRAM copies of stopped VMs' thin checkpoints. They are not below `state`; see [`thin::nvram_copy`].
-fn nvram_copies(contents: &Contents) -> Vec<FoundCopy> {
+fn nvram_copies(state: &State, contents: &Contents) -> Vec<FoundCopy> {
     let mut by_task_suffix = BTreeMap::new();
     for copy in &contents.copies {
         if let Some(suffix) = copy.checkpoint.strip_prefix('s') {
             by_task_suffix.insert(suffix, copy);
         }
     }
-    let mut copies = Vec::new();
+    let mut candidates: BTreeMap<&str, Vec<FoundCopy>> = BTreeMap::new();
     for (path, file) in contents.files.values().flatten() {
         if let Some(name) = FileName::of(path)
             && name.kind == VolumeKind::Snapshot
             && let Some(&sibling) = by_task_suffix.get(name.random)
         {
             let (path, bytes) = (path.clone(), file.bytes);
-            copies.push(FoundCopy { path, bytes, disks: Vec::new(), ..sibling.clone() });
+            let copy = FoundCopy { path, bytes, ..sibling.clone() };
+            candidates.entry(name.random).or_default().push(copy);
         }
     }
+    let mut copies = Vec::new();
+    for same_name in candidates.into_values() {
+        let own = same_name.into_iter().max_by_key(|it| nearness(state, it));
+        copies.extend(own.map(|it| FoundCopy { disks: Vec::new(), ..it }));
+    }
     copies
+}
+
+/// A storage that is a copy of another has the same files. This ranks a VM's own copy of its NVRAM highest: that which
+/// the state knows, or else that on the storage of its NVRAM, or else that on the storage of its disk.
+fn nearness(state: &State, copy: &FoundCopy) -> (bool, bool, bool) {
+    let storage = Path::new(&copy.path).ancestors().nth(2);
+    let is_there = |path: &Path| storage.is_some_and(|it| path.starts_with(it));
+    let nvram = state.vms.get(&copy.vm).and_then(|vm| vm.spec.disk_on(DiskBus::Nvram));
+    (
+        state.catalog.volumes.get(&copy.path).is_some_and(|it| it.kind == VolumeKind::Snapshot),
+        nvram.is_some_and(|it| is_there(&it.path)),
+        copy.disks.iter().any(|it| is_there(Path::new(it))),
+    )
 }
 
 /// Returns the files to adopt from a storage that is added after a recovery. `contents` lists only that storage.

@@ -316,13 +316,13 @@ fn the_precheck_of_a_revert_finds_a_replaced_disk() {
 }
 
 /// Recovers a VM with an NVRAM disk, and the thin checkpoint that the task `1a2b3c4d` took while the VM was stopped.
-fn case_with_nvram(snapshot: &str) -> Case {
+fn case_with_nvram(snapshots: &[&str]) -> Case {
     let mut case = case_after(|model, vm| {
         let hardware = &mut model.state.vms.get_mut(&vm).unwrap().spec.options.hardware;
         (hardware.machine, hardware.tpm) = (MachineType::Pc1, true);
     });
     let (vm, runner) = (case.vm, case.recorded.clone());
-    finds(&mut case, DISK, &[DISK, NVRAM, snapshot]);
+    finds(&mut case, DISK, &[&[DISK, NVRAM], snapshots].concat());
     let disks = vec![DiskSpec::raw(DISK), disk_on(DiskBus::Nvram, NVRAM)];
     case.runs(vm, &runner, Some(case.spec().map(|it| VmSpec { disks, ..it })));
     case.survey.storage.contents.copies.push(found_copy(
@@ -337,7 +337,7 @@ fn case_with_nvram(snapshot: &str) -> Case {
 #[test]
 fn an_adopted_thin_checkpoint_reverts_the_nvram() {
     let snapshot = format!("/s/{}", thin::nvram_copy("web", "1a2b3c4d", None));
-    let case = case_with_nvram(&snapshot);
+    let case = case_with_nvram(&[&snapshot]);
     let state = &case.model.state;
     let copies = state.revert_copies(&state.vms[&case.vm], "recovered-s1a2b3c4d");
     assert!(copies.contains(&(NVRAM.to_owned(), snapshot.clone())), "{copies:?}");
@@ -346,9 +346,20 @@ fn an_adopted_thin_checkpoint_reverts_the_nvram() {
 }
 
 #[test]
+fn an_adopted_thin_checkpoint_takes_no_nvram_from_a_copy_of_its_storage() {
+    let [before, own, after] =
+        ["a", "s", "z"].map(|it| format!("/{it}/{}", thin::nvram_copy("web", "1a2b3c4d", None)));
+    let case = case_with_nvram(&[&before, &own, &after]);
+    let state = &case.model.state;
+    let copies = state.revert_copies(&state.vms[&case.vm], "recovered-s1a2b3c4d");
+    assert!(copies.contains(&(NVRAM.to_owned(), own)), "{copies:?}");
+    assert_eq!(state.catalog.volumes[&after].kind, VolumeKind::Disk);
+}
+
+#[test]
 fn an_adopted_checkpoint_says_that_it_has_no_copy_of_the_nvram() {
     let unrelated = "/s/snapshots/web-99999999.raw";
-    let case = case_with_nvram(unrelated);
+    let case = case_with_nvram(&[unrelated]);
     assert!(has_event(&case, "no copy of the NVRAM"));
     assert_eq!(case.model.state.catalog.volumes[unrelated].kind, VolumeKind::Disk);
 }

@@ -15,7 +15,7 @@ use crate::placement::forecast::{Pace, Scenario, forecast};
 use crate::placement::policy::HostShutdown;
 use crate::storage::catalog::{CatalogChange, Storage};
 use crate::storage::lun::plan::{LunReport, Reports, Round, Watch};
-use crate::storage::lun::{LUNS_MAX, Lun, LunChange, LunHealth};
+use crate::storage::lun::{LUNS_MAX, Lun, LunChange, LunCondition, LunHealth};
 use crate::tasks::task::TaskRequest;
 use crate::{TaskKind, Timing, version};
 
@@ -215,6 +215,18 @@ fn of_two_nodes_that_with_a_link_serves() {
     assert_eq!(it.next_server(), None);
     assert_eq!(it.model.state.successors(it.lun()), []);
     assert!(it.lun().health.problems[0].starts_with("on n2, the storage network has no link"));
+}
+
+#[test]
+fn a_node_without_a_link_never_takes_over() {
+    let mut it = Cluster::of(2);
+    it.report(N1).lacks_link = true;
+    it.silence(&[N1]);
+    it.model.hosts.get_mut(&N2).unwrap().connected = false;
+    it.reports.remove(&N2);
+    it.model.settle(20);
+    assert_eq!(it.next_server(), None);
+    assert_eq!(it.model.state.lun_condition(it.lun()), LunCondition::Unavailable);
 }
 
 #[test]
@@ -449,7 +461,7 @@ fn a_new_lun_needs_its_own_wwid_and_directory() {
 #[test]
 fn a_copy_of_a_lun_can_be_added_beside_it() {
     let mut model = Cluster::of(1).model;
-    assert_eq!(model.state.original_of_lun("3a", WWID).unwrap().wwid, WWID);
+    assert_eq!(model.state.twin_of_lun("3a", WWID).unwrap().wwid, WWID);
     assert_eq!(model.apply(add_with_uuid("3a", "/other", WWID)), Outcome::Done);
 }
 

@@ -123,7 +123,10 @@ async fn add(
                 task.note(step).await?;
                 notes.push("the cluster had this LUN already, so its files were kept".to_owned());
                 if wanted.may_erase {
-                    notes.push("to erase them, remove the storage, and add it again".to_owned());
+                    let name = if request.name.is_empty() { &wanted.wwid } else { &request.name };
+                    notes.push(format!(
+                        "to erase them, run `bell storage remove {name}`, and add the LUN again"
+                    ));
                 }
             }
         }
@@ -188,7 +191,19 @@ async fn check(controller: &Controller, name: &str, wanted: &Wanted) -> Result<C
     let own_uuid = match usable.contents {
         _ if wanted.may_erase => None,
         Contents::Blank => None,
-        Contents::Own(uuid) => Some(uuid),
+        Contents::Own(uuid) => {
+            let state = controller.state();
+            if name.is_empty()
+                && let Some(twin) = state.twin_of_lun(wwid, &uuid)
+            {
+                return Err(refused(format!(
+                    "it has the same file system as {}, and the default storage needs an empty LUN; to destroy its \
+                     files, give --erase {wwid}",
+                    state.lun_name(twin)
+                )));
+            }
+            Some(uuid)
+        }
         Contents::Data(signatures) => {
             return Err(refused(format!(
                 "it holds data ({signatures}); to destroy that, give --erase {wwid}"

@@ -35,9 +35,9 @@ pub async fn list_luns(
             (Some(lun), _) => ("storage", cluster.storage_on(lun).unwrap_or_default()),
             (None, Ok(Contents::Blank)) => ("blank", String::new()),
             (None, Ok(Contents::Own(uuid))) => {
-                let original = cluster.original_of_lun(wwid, &uuid);
-                let copy = original.map(|it| format!("a copy of {}", cluster.lun_name(it)));
-                ("former_storage", copy.unwrap_or_default())
+                let twin = cluster.twin_of_lun(wwid, &uuid).map(|it| cluster.lun_name(it));
+                let detail = twin.map(|it| format!("the same file system as {it}"));
+                ("former_storage", detail.unwrap_or_default())
             }
             (None, Ok(Contents::Data(signatures))) => ("has_data", signatures),
             (None, Err(why)) => ("unusable", why),

@@ -47,7 +47,7 @@ export function pathsUp({ node, paths }: Schema<'LunNode'>): string {
 }
 
 export function detailsOf({ state, detail }: Lun): string {
-  if (state === 'former_storage') return detail ? `It is ${detail}` : 'Adding it brings its files back';
+  if (state === 'former_storage') return `Adding it brings its files back${detail && `. It has ${detail}`}`;
   if (state === 'has_data') return `Found: ${detail}`;
   if (state === 'storage') return detail ? `Storage ${detail}` : 'Mounted without a storage';
   return sentence(detail);

@@ -45,8 +45,8 @@ impl State {
         self.live_luns().find(|it| it.wwid == wwid)
     }
 
-    /// Another LUN with this file system, of which the LUN `wwid` is thus a copy, such as a snapshot of the array.
-    pub fn original_of_lun(&self, wwid: &str, uuid: &str) -> Option<&Lun> {
+    /// Another LUN with this file system. One of the two is the array's snapshot or clone of the other.
+    pub fn twin_of_lun(&self, wwid: &str, uuid: &str) -> Option<&Lun> {
         self.luns.iter().find(|it| it.uuid == uuid && it.wwid != wwid)
     }
 

@@ -32,7 +32,7 @@ pub struct LunReport {
     /// Whether the node has what it needs to serve the LUN.
     pub is_able: bool,
     pub is_mounted: bool,
-    /// Whether its interface in the storage network is down.
+    /// Whether its interface in the storage network is down. It then cannot even reach a server of its own.
     pub lacks_link: bool,
     /// The server and epoch that last answered the node's probes.
     pub heard: Option<(NodeId, u32)>,
@@ -43,6 +43,12 @@ pub struct LunReport {
     /// The highest epoch that the node knows of.
     pub highest_epoch: u32,
     pub problems: Vec<String>,
+}
+
+impl LunReport {
+    fn can_serve(&self) -> bool {
+        self.is_able && !self.lacks_link
+    }
 }
 
 /// The recent reports of the online nodes.
@@ -155,15 +161,14 @@ impl Watch {
     }
 
     /// A tie is in the server's favour, because a successor would do no better. A node without a link knows that it is
-    /// the one that is cut off, so it has no vote unless all nodes lack theirs.
+    /// the one that is cut off, so it has no vote.
     fn verdict(&mut self, round: &Round<'_>) -> Verdict {
         let Round { state, reports, timing, now, .. } = *round;
         let (mut hearing, mut silent, mut unknown) = (0, 0, 0);
         let unreported = std::mem::take(&mut self.unreported_since);
-        let has_any_link = reports.values().any(|it| !it.lacks_link);
         for node in state.compute_nodes().filter(|it| it.is_online()) {
             match reports.get(&node.id) {
-                Some(it) if it.lacks_link && has_any_link => {}
+                Some(it) if it.lacks_link => {}
                 Some(_) if round.hears(node.id) => hearing += 1,
                 // Its agent has just started.
                 Some(it) if it.heard.is_none() && !round.is_silent(it) => unknown += 1,
@@ -177,7 +182,8 @@ impl Watch {
                 }
             }
         }
-        if silent > hearing + unknown {
+        let has_no_voter = hearing + silent + unknown == 0;
+        if silent > hearing + unknown || (has_no_voter && !reports.is_empty()) {
             Verdict::Silent
         } else if hearing > 0 && hearing >= silent {
             Verdict::Answers
@@ -203,7 +209,7 @@ impl Watch {
         let since = if verdict == Verdict::Answers { now } else { since };
         self.seen = Some((lun.epoch, since));
         let report = lun.server.and_then(|it| round.reports.get(&it));
-        if report.is_some_and(|it| it.starting == Some(lun.epoch) && it.is_able)
+        if report.is_some_and(|it| it.starting == Some(lun.epoch) && it.can_serve())
             && now.saturating_sub(since) < START_LEASES * timing.lease_ms
         {
             self.awaited_until = now + timing.lease_ms;
@@ -224,7 +230,7 @@ impl Watch {
             self.failed.remove(0);
         }
         self.failed.push(server);
-        if let Some(report) = round.reports.get(&server).filter(|it| it.is_able)
+        if let Some(report) = round.reports.get(&server).filter(|it| it.can_serve())
             && round.lun.previous.is_some_and(|it| it != server)
         {
             self.doubted
@@ -266,10 +272,9 @@ impl Watch {
 
     fn choose(&self, round: &Round<'_>, allows: impl Fn(NodeId) -> bool) -> Option<NodeId> {
         let Round { state, reports, .. } = *round;
-        let able = reports.iter().filter(|(node, report)| report.is_able && allows(**node));
+        let able = reports.iter().filter(|(node, report)| report.can_serve() && allows(**node));
         let best = able.min_by_key(|&(&node, report)| {
             (
-                report.lacks_link,
                 self.failed.iter().rposition(|it| *it == node),
                 self.doubted.contains_key(&node) || self.cut_off.contains(&node),
                 state.is_leaving_service(node),
@@ -294,10 +299,9 @@ impl Round<'_> {
         })
     }
 
-    /// Whether a node has no link, or has had no answer for so long that it must lack the storage network.
+    /// Whether a node has had no answer for so long that it must lack the storage network.
     fn is_cut_off(&self, node: NodeId) -> bool {
-        let report = self.reports.get(&node);
-        report.is_some_and(|it| it.lacks_link || it.silent_ms > 2 * self.timing.lease_ms)
+        self.reports.get(&node).is_some_and(|it| it.silent_ms > 2 * self.timing.lease_ms)
     }
 
     fn has_needed_controller(&self, node: NodeId) -> bool {
@@ -338,12 +342,12 @@ impl Round<'_> {
             if report.is_mounted {
                 health.mounted.push((id, report.boot_id));
             }
-            if report.is_able {
+            if report.can_serve() {
                 health.able.insert(id);
             }
             let mut problems = report.problems.clone();
             if report.lacks_link {
-                problems.push("the storage network has no link; check its cable and switch".into());
+                problems.push("the storage network has no link, or no address".into());
             } else if old.is_served && self.is_cut_off(id) {
                 problems.push("the server does not answer; check the storage network".into());
             }
