@@ -74,6 +74,9 @@ pub struct BenchMigrate {
     /// The storage to measure [default: a directory in /tmp]
     #[arg(long, value_name = "DIR")]
     storage: Option<String>,
+    /// The connections of a migration over the network [default: 4]
+    #[arg(long, value_name = "N")]
+    streams: Option<String>,
     /// Run only the comparison with QEMU
     #[arg(long, conflicts_with_all = ["dirty", "moves", "baseline_moves", "saves"])]
     only_comparison: bool,
@@ -398,6 +401,7 @@ pub fn bench(which: &Bench) -> Result<()> {
         ("saves", &args.saves),
         ("in-use", &args.in_use),
         ("turns", &args.turns),
+        ("streams", &args.streams),
         ("qemu-default-turns", &args.qemu_default_turns),
         ("dirty-mib-s", &args.dirty_mib_s),
         ("contenders", &args.contenders),
