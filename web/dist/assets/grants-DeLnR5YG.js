@@ -1,1 +1,0 @@
-export{t as AddGrant}from"./grants-DzUp6lyR.js";

@@ -1,1 +1,0 @@
-export{t as AddRepository}from"./repositories-BTUpkZjQ.js";

@@ -1,1 +1,0 @@
-export{t as Invite}from"./sites-s-dwvUcb.js";

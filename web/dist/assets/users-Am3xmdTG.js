@@ -1,1 +1,0 @@
-export{t as CreateUser}from"./users-1tUcamD0.js";
