@@ -146,6 +146,9 @@ pub struct BenchBackup {
     /// Measure thin checkpoints of that disk, and of one ten times as large, instead
     #[arg(long, conflicts_with = "recovery")]
     checkpoints: bool,
+    /// Measure only the guest's write rates: with tracking, during a backup, and under a thin checkpoint
+    #[arg(long, conflicts_with_all = ["recovery", "checkpoints"])]
+    writes: bool,
     /// Print the result as one JSON object on standard output
     #[arg(long)]
     json: bool,
@@ -335,7 +338,12 @@ fn bench_backup(args: &BenchBackup) -> Result<()> {
     let path = setup::ensure_backup_peers()?;
     let profile = Profile::parse(&args.profile).unwrap_or(Profile::Release);
     let arguments = forwarded(
-        &[("json", args.json), ("recovery", args.recovery), ("checkpoints", args.checkpoints)],
+        &[
+            ("json", args.json),
+            ("recovery", args.recovery),
+            ("checkpoints", args.checkpoints),
+            ("writes", args.writes),
+        ],
         &[("size", &args.size)],
     );
     run(prepare("bellwether-bench-backup", profile, &arguments)?.env("PATH", path))

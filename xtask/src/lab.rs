@@ -16,7 +16,7 @@ use std::process::{Command, ExitStatus, Stdio};
 use anyhow::{Context, Result, bail, ensure};
 
 use crate::cluster::build_guest;
-use crate::command::{Profile, cargo, root, run};
+use crate::command::{Profile, build_programs, root, run};
 use crate::lab_tests::{self, Kind};
 use crate::suite::BROKEN_PROMISE;
 use crate::{package, qemu, setup};
@@ -206,8 +206,7 @@ fn build_lab(profile: Profile) -> Result<()> {
     if profile.directory().join("bellwether-lab").is_file() && profile != Profile::Release {
         Ok(())
     } else {
-        let words = ["build", "--quiet", "--profile", profile.name(), "-p", "bellwether-lab"];
-        run(&mut cargo(&words))
+        build_programs(profile, &["bellwether-lab", "bellwether-lab-agent"])
     }
 }
 

@@ -5,6 +5,7 @@
 
 mod checkpoints;
 mod disk;
+mod first_writes;
 mod imports;
 mod peer;
 mod recovery;
@@ -50,6 +51,9 @@ struct Cli {
     /// Measure imports of other products' VMs instead
     #[arg(long, conflicts_with_all = ["recovery", "checkpoints"])]
     imports: bool,
+    /// Measure only the guest's write rates: with tracking, during a backup, and under a thin checkpoint
+    #[arg(long, conflicts_with_all = ["recovery", "checkpoints", "imports"])]
+    writes: bool,
 }
 
 const VM: &str = "bench";
@@ -74,6 +78,8 @@ async fn main() -> Result<()> {
         checkpoints::measure(site, cli.size).await?
     } else if cli.imports {
         imports::measure(site, cli.size).await?
+    } else if cli.writes {
+        measure_writes(site, cli.size).await?
     } else {
         measure(site, cli.size).await?
     };
@@ -121,6 +127,17 @@ async fn measure(site: Site, mib: u64) -> Result<(Site, Report, Vec<String>)> {
     vm.noticed_nothing()?;
     drop(vm);
     Ok((site, report, versions.into()))
+}
+
+async fn measure_writes(site: Site, mib: u64) -> Result<(Site, Report, Vec<String>)> {
+    let mut report = Report::default();
+    first_writes::measure(&site, &mut report).await?;
+    let vm = Subject::run_with(&site, VM, |path| disk::fill(path, mib)).await?;
+    let mut run = Run { site, vm, mover_kib: Arc::default(), report };
+    run.back_up("full").await?;
+    run.write_rates(mib).await?;
+    run.vm.noticed_nothing()?;
+    Ok((run.site, run.report, Vec::new()))
 }
 
 struct Run {
