@@ -25,6 +25,8 @@ struct Cluster {
     model: Model,
     watch: Watch,
     seen: Snapshot,
+    /// Nodes that do not answer in a round.
+    silent: BTreeSet<NodeId>,
 }
 
 impl Cluster {
@@ -61,7 +63,7 @@ impl Cluster {
             data: Data::Complete,
             ..Snapshot::default()
         };
-        let mut cluster = Self { model, watch: Watch::default(), seen };
+        let mut cluster = Self { model, watch: Watch::default(), seen, silent: BTreeSet::new() };
         cluster.rounds(6);
         cluster
     }
@@ -76,8 +78,9 @@ impl Cluster {
                 mounted_in,
                 ..HostReport::default()
             };
-            let reports =
-                self.model.state.nodes.values().map(|it| (it.id, report(it.boot_id))).collect();
+            let answering =
+                self.model.state.nodes.values().filter(|it| !self.silent.contains(&it.id));
+            let reports = answering.map(|it| (it.id, report(it.boot_id))).collect();
             let (change, orders) =
                 self.watch.round(&self.model.state, &reports, Some(&self.seen), self.model.now);
             if let Some(change) = change {
@@ -199,6 +202,22 @@ fn a_vm_returns_to_a_rebooted_node_only_after_that_has_mounted_ceph() {
     assert_eq!(node, home);
     let (home, node) = node_after_a_reboot(version::MANAGED_CEPH, 0);
     assert_eq!(node, home, "an older controller must apply the same placement");
+}
+
+#[test]
+fn a_node_that_misses_rounds_still_gets_vms_but_does_not_count_for_redundancy() {
+    let mut it = Cluster::with(3);
+    it.model.state.version = version::PLACEMENT_AWAITS_CEPH;
+    let vm = *it.model.state.vms.keys().next().unwrap();
+    let home = it.model.place(vm).runner().unwrap().node;
+    it.silent = NODES.into_iter().filter(|node| *node != home).collect();
+    it.rounds(2);
+    assert!(!it.health().tolerates_host_loss());
+    it.model.apply(Change::Cordon { node: home, cordoned: true });
+    let second = it.model.create("db");
+    it.model.begin(second, TaskKind::Start);
+    it.model.settle(3);
+    assert!(it.silent.contains(&it.model.place(second).runner().unwrap().node));
 }
 
 #[test]

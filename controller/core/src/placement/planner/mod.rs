@@ -519,7 +519,7 @@ impl<'a> Candidate<'a> {
         if let Some(lun) = demand.luns.iter().find(|it| !it.is_mounted_on(node)) {
             return Err(Reason::NoStorage { why: format!("LUN {} is not mounted yet", lun.wwid) });
         }
-        if demand.ceph.is_some_and(|it| !it.is_mounted_on(node)) {
+        if demand.ceph.is_some_and(|it| !it.was_last_mounted_on(node)) {
             return Err(Reason::NoStorage { why: "Ceph is not mounted yet".to_owned() });
         }
         if let Some(why) = demand.processor.refusal(self.processor) {

@@ -24,8 +24,14 @@ pub enum CephRisk {
 
 impl Health {
     /// Whether a node has mounted Ceph in its present boot.
-    pub(crate) fn is_mounted_on(&self, node: &Node) -> bool {
+    fn is_mounted_on(&self, node: &Node) -> bool {
         node.boot_id.is_some_and(|boot| self.mounted.contains(&(node.id, boot)))
+    }
+
+    /// Whether a node had Ceph mounted when it last answered in its present boot.
+    pub(crate) fn was_last_mounted_on(&self, node: &Node) -> bool {
+        self.is_mounted_on(node)
+            || node.boot_id.is_some_and(|boot| self.silent.contains(&(node.id, boot)))
     }
 }
 
@@ -73,8 +79,7 @@ impl State {
 
     /// Ceph's health, if only the nodes that have mounted it may get a VM.
     ///
-    /// A failover tries the others too. The loss of a host delays the rounds that collect the mounts, and a node that
-    /// misses one round counts as not mounted.
+    /// A failover tries the others too. After a power cut, the first node to mount would otherwise get all VMs.
     pub(crate) fn ceph_to_place(&self, vm: &Vm) -> Option<&Health> {
         let is_failover = matches!(vm.place, Place::Revoked(_));
         if self.version < version::PLACEMENT_AWAITS_CEPH || is_failover || !self.uses_ceph(vm) {

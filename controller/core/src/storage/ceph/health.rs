@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bellwether_types::NodeId;
+use bellwether_types::{BootId, NodeId};
 
 use super::plan::{self, Order};
 use super::snapshot::{Data, Osd, Pool, Reports, Snapshot};
 use super::{CephCondition, CephHost, Health, ManagedChange};
 use crate::state::State;
+use crate::version;
 
 /// Ceph's statistics lag behind its maps. They count once the maps have been unchanged for this long.
 const SETTLE_MS: u64 = 8_000;
@@ -117,7 +118,8 @@ impl Watch {
                     ..old
                 }
             } else {
-                Health { serving: health.serving, mounted: health.mounted, ..old }
+                let Health { serving, mounted, silent, .. } = health;
+                Health { serving, mounted, silent, ..old }
             };
         }
         let is_new = ceph.is_new && seen.is_none();
@@ -190,8 +192,21 @@ impl Watch {
                 .filter(|node| whole.is_none_or(|it| needs(it, *node)))
                 .collect(),
             serving,
+            silent: silent_mounts(state, old, reports),
         }
     }
+}
+
+/// The last known mounts of the nodes that have not answered.
+fn silent_mounts(state: &State, old: &Health, reports: &Reports) -> Vec<(NodeId, BootId)> {
+    if state.version < version::PLACEMENT_AWAITS_CEPH {
+        return Vec::new();
+    }
+    let silent = state.nodes.values().filter(|it| !reports.contains_key(&it.id));
+    silent
+        .filter(|it| old.was_last_mounted_on(it))
+        .filter_map(|it| Some((it.id, it.boot_id?)))
+        .collect()
 }
 
 /// Whether a healthy Ceph stops without this node.
