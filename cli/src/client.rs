@@ -260,7 +260,7 @@ impl Cluster {
         subject: &Subject,
         call: impl AsyncFn(S) -> Result<Response<T>, Status>,
     ) -> Result<T, Failure> {
-        let mut attempts = Attempts::new(self, kind, what, subject);
+        let mut attempts = Attempts::new(&self.endpoints, self.deadline, kind, what, subject);
         loop {
             let (endpoint, until) = attempts.next().await?;
             let status = match timeout_at(until, call(self.connect(endpoint))).await {
@@ -290,12 +290,19 @@ struct Attempts<'a> {
     answering: usize,
     /// See [`Failure::is_untrusted`].
     is_untrusted: bool,
+    /// Whether a query was sent again after its connection had closed.
+    has_repeated: bool,
 }
 
 impl<'a> Attempts<'a> {
-    fn new(cluster: &'a Cluster, kind: Kind, what: &'a str, subject: &'a Subject) -> Self {
-        let until = cluster.deadline.unwrap_or(Instant::now() + ANSWER_TIMEOUT);
-        let endpoints = &cluster.endpoints;
+    fn new(
+        endpoints: &'a [SocketAddr],
+        deadline: Option<Instant>,
+        kind: Kind,
+        what: &'a str,
+        subject: &'a Subject,
+    ) -> Self {
+        let until = deadline.unwrap_or(Instant::now() + ANSWER_TIMEOUT);
         Self {
             endpoints,
             kind,
@@ -305,6 +312,7 @@ impl<'a> Attempts<'a> {
             reasons: Vec::new(),
             answering: 0,
             is_untrusted: false,
+            has_repeated: false,
         }
     }
 
@@ -339,6 +347,13 @@ impl<'a> Attempts<'a> {
     ) -> Result<(), Failure> {
         let failure = status.as_ref().map(CallFailure::of);
         self.is_untrusted |= matches!(failure, Some(CallFailure::ServerRefused(_)));
+        // A closed connection does not mean that its controller is down, and the context may know no other.
+        let is_lost = matches!(failure, Some(CallFailure::Lost(_)));
+        let is_last = self.reasons.len() + 1 == self.endpoints.len();
+        if is_lost && is_last && matches!(self.kind, Kind::Query) && !self.has_repeated {
+            self.has_repeated = true;
+            return Ok(());
+        }
         let next = match status {
             Some(status) => after(self.kind, self.what, self.subject, &status),
             None => after_timeout(self.kind, self.what),
@@ -445,4 +460,30 @@ pub fn unreachable(what: &str, reasons: &[(SocketAddr, String)]) -> Failure {
         .details(list(reasons))
         .remedy("check that controllers are running at these addresses, or change them with `bell context add`; \
                  if all are lost permanently, see `bell cluster restore --help`")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// How often a request is sent to the only controller, if its connection closes each time.
+    async fn times_sent(kind: Kind) -> usize {
+        let endpoints = [SocketAddr::from(([127, 0, 0, 1], 1))];
+        let mut attempts = Attempts::new(&endpoints, None, kind, "test", &Subject::Cluster);
+        let mut times = 0;
+        while let Ok((endpoint, _)) = attempts.next().await {
+            times += 1;
+            let closed = std::io::Error::from(std::io::ErrorKind::ConnectionReset);
+            if attempts.record_failure(endpoint, Some(Status::from_error(closed.into()))).is_err() {
+                break;
+            }
+        }
+        times
+    }
+
+    #[tokio::test]
+    async fn only_a_query_is_repeated_after_its_connection_has_closed() {
+        assert_eq!(times_sent(Kind::Query).await, 2);
+        assert_eq!(times_sent(Kind::Mutation).await, 1);
+    }
 }
