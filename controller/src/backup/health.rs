@@ -82,7 +82,9 @@ enum Unrestorable {
     Elsewhere { site: String },
     #[error("repository {repository} has not been probed yet")]
     NotProbed { repository: String },
-    #[error("it has no backup yet; take one with `bell backup create`")]
+    #[error(
+        "it has no backup yet; wait until its policy has taken one, or run `bell backup create`"
+    )]
     NoBackup,
     #[error(
         "the last run of policy {policy} has not backed it up; see `bell backup policy show {policy}`"
