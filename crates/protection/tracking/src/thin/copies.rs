@@ -71,11 +71,11 @@ impl ThinCopies {
         }
     }
 
-    /// Takes the copies over from the previous writer. Returns whether there are any.
+    /// Takes the copies over from the previous writer, and releases deleted ones. Returns whether there are any.
     pub fn load(&self, disk: &dyn LockedDisk) -> io::Result<bool> {
         let mut inner = self.0.lock();
         // This also checks for an outside write, which must not invalidate a copy that is added later.
-        inner.each(disk, |_, _| Ok(())).map(|()| !inner.copies.is_empty())
+        inner.each(disk, |copy, _| copy.check_named()).map(|()| !inner.copies.is_empty())
     }
 
     /// Begins a checkpoint, without I/O. [`Self::load`] must precede the copy's creation. The disk must be drained and flushed.
