@@ -17,11 +17,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use bellwether_cluster_tests::Options;
 use bellwether_cluster_tests::backup::{SOON, Site, Subject, movers_of};
 use bellwether_cluster_tests::lines::Line;
 use bellwether_cluster_tests::measure::{load_average, median, percentile};
 use bellwether_cluster_tests::report::{Goal, Report};
+use bellwether_cluster_tests::{Options, wait_for};
 use clap::Parser;
 use serde_json::json;
 use tokio::time::sleep;
@@ -290,6 +290,12 @@ impl Run {
             eprintln!("the stalled backup was abandoned: {}", running.answer().await?.err.trim());
         }
         self.site.idle(VM).await?;
+        // A mover that waits for its bandwidth outlives its task by a moment, and so does its point. The next
+        // measurement must not pay for that point.
+        wait_for("the mover to exit", SOON, async || {
+            Ok(movers_of(self.site.cluster.root()).is_empty().then_some(()))
+        })
+        .await?;
         Ok(rate)
     }
 

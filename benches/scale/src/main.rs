@@ -137,8 +137,9 @@ fn main() -> Result<()> {
     Ok(())
 }
 
+/// The simulated hosts get an agent's priority. Otherwise busy controllers would starve them, and then suspect them.
 fn runtime() -> Result<tokio::runtime::Runtime> {
-    tokio::runtime::Runtime::new().context("start the asynchronous runtime")
+    bellwether_member::start_runtime().context("start the asynchronous runtime")
 }
 
 fn report(cli: &Cli) -> Result<()> {
