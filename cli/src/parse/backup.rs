@@ -18,7 +18,7 @@ pub struct NotABackupId(String);
 
 #[derive(PartialEq, Eq, Debug, thiserror::Error)]
 pub enum TimeError {
-    #[error("`{}` is not a time zone; write it like Europe/Berlin or UTC", excerpt(.0))]
+    #[error("`{}` is not a time zone; write it like Europe/Berlin or UTC, and check that tzdata is installed", excerpt(.0))]
     UnknownZone(String),
     #[error(
         "`{}` is not a time; write the year first and use 24 hours, like '2026-03-01 14:30', \
@@ -54,6 +54,10 @@ pub fn backup_id(text: &str) -> Result<String, NotABackupId> {
 
 /// The IANA name of a time zone, in its proper letter case.
 pub fn time_zone(text: &str) -> Result<String, TimeError> {
+    // This one is known even without a time zone database.
+    if text.trim().eq_ignore_ascii_case("UTC") {
+        return Ok("UTC".to_owned());
+    }
     let zone = TimeZone::get(text.trim()).ok();
     match zone.as_ref().and_then(TimeZone::iana_name) {
         Some(name) => Ok(name.to_owned()),

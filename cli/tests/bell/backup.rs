@@ -246,6 +246,20 @@ fn a_policy_takes_the_time_zone_of_this_machine() {
 }
 
 #[test]
+fn utc_needs_no_entry_in_the_time_zone_database() {
+    let ((lab, state), zones) = (mock::serve(), tempfile::tempdir().unwrap());
+    // An empty directory would be ignored in favour of the system's.
+    std::fs::write(zones.path().join("Other"), "TZif").unwrap();
+    let set = |zone: &str| {
+        let line = format!("backup policy set p --vm a --schedule @daily --time-zone {zone}");
+        Ran::from(lab.command(&line).env("TZDIR", zones.path()).output().unwrap())
+    };
+    expect(&set("Europe/Berlin"), 2, "tzdata");
+    assert_eq!(set("utc").code, 0);
+    assert_eq!(state.lock().last::<BackupPolicy>().time_zone, "UTC");
+}
+
+#[test]
 fn a_policy_that_would_keep_less_warns_and_asks_on_a_terminal() {
     let (lab, state) = mock::serve();
     let set = "backup policy set nightly --vm a --schedule @daily --time-zone UTC";

@@ -9,14 +9,14 @@ use jiff::tz::TimeZone;
 
 use crate::base::error::Error;
 
-/// Looks up a time zone by name. An empty name means UTC.
+/// Looks up a time zone by name. An empty name means UTC, which needs no time zone database.
 pub fn time_zone(name: &str) -> Result<TimeZone, Error> {
-    if name.is_empty() {
+    if matches!(name, "" | "UTC") {
         return Ok(TimeZone::UTC);
     }
     TimeZone::get(name).map_err(|_| {
         Error::invalid(format!(
-            "unknown time zone `{}`; give an IANA name such as Europe/Berlin, and install tzdata on every host",
+            "unknown time zone `{}`; give an IANA name such as Europe/Berlin. If it is one, install tzdata on every host, and restart the controllers",
             excerpt(name)
         ))
     })

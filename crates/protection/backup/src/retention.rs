@@ -92,9 +92,9 @@ fn local_time(at_ms: u64, zone: &TimeZone) -> ZonedDateTime {
     time.unwrap_or(Timestamp::MAX).to_zoned_datetime(zone.clone())
 }
 
-/// Looks up an IANA time zone; UTC for an empty name.
+/// Looks up an IANA time zone; UTC, which needs no time zone database, for an empty name.
 pub fn time_zone(name: &str) -> Result<TimeZone> {
-    if name.is_empty() {
+    if matches!(name, "" | "UTC") {
         return Ok(TimeZone::UTC);
     }
     host::time_zone(name).ok_or_else(|| {
