@@ -112,7 +112,10 @@ impl Failure {
             Exit::Unknown,
             format!("the request to {what} may or may not have been carried out: {reason}"),
         )
-        .remedy("outcome unknown; check `bell task list` before you retry")
+        .remedy(
+            "outcome unknown; check `bell task list` or the matching `list` command before you retry, \
+             and allow for it to be still in progress",
+        )
     }
 
     /// A failure with the cluster's own message.

@@ -103,8 +103,9 @@ impl Host {
         let agent = layout.member(MemberRole::Agent)?;
         let (name, address) = match agent.as_ref().or(controller.as_ref()) {
             Some(member) => {
-                problems.check(unchanged("--name", args.name.as_ref(), &member.name));
-                problems.check(unchanged("--address", args.address.as_ref(), &member.address));
+                let (name, address) = (args.name.as_ref(), args.address.as_ref());
+                problems.check(unchanged("--name", name, &member.name, NAME_REMEDY));
+                problems.check(unchanged("--address", address, &member.address, ADDRESS_REMEDY));
                 (member.name.clone(), member.address)
             }
             None => (
@@ -137,7 +138,11 @@ impl Host {
     }
 }
 
-fn unchanged<T>(option: &str, given: Option<&T>, present: &T) -> Result<(), Failure>
+const NAME_REMEDY: &str = "omit --name; it cannot be changed while the host is in a cluster";
+const ADDRESS_REMEDY: &str =
+    "omit --address, or change the address with `bell node set-address IP`";
+
+fn unchanged<T>(option: &str, given: Option<&T>, present: &T, remedy: &str) -> Result<(), Failure>
 where
     T: PartialEq + std::fmt::Display,
 {
@@ -145,7 +150,7 @@ where
         None => Ok(()),
         Some(given) => Err(conflict(
             format!("this host is already set up with {option} {present}, not {given}"),
-            format!("omit {option}; it cannot be changed while the host is in a cluster"),
+            remedy.to_owned(),
         )),
     }
 }
@@ -154,7 +159,7 @@ fn default_address(output: &Output) -> IpAddr {
     address::of_default_route().unwrap_or_else(|| {
         output.warning(
             "No default route was found (see `ip route`), so this host uses 127.0.0.1, which other \
-             hosts cannot reach. Choose another address with --address.",
+             hosts cannot reach. Choose another with --address, or later with `bell node set-address IP`.",
         );
         Ipv4Addr::LOCALHOST.into()
     })
