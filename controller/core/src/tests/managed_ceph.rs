@@ -221,6 +221,19 @@ fn a_node_that_misses_rounds_still_gets_vms_but_does_not_count_for_redundancy() 
 }
 
 #[test]
+fn an_unreachable_node_must_report_its_mount_again() {
+    let mut it = Cluster::with(3);
+    it.model.state.version = version::PLACEMENT_AWAITS_CEPH;
+    it.silent = [NODES[2]].into();
+    it.rounds(1);
+    assert_eq!(it.health().silent.len(), 1);
+    it.model.power_off(NODES[2]);
+    it.model.settle(120);
+    it.rounds(1);
+    assert_eq!(it.health().silent, []);
+}
+
+#[test]
 fn a_failover_does_not_wait_for_a_round_that_reports_the_mounts() {
     let mut it = Cluster::with(3);
     it.model.state.version = version::PLACEMENT_AWAITS_CEPH;

@@ -197,12 +197,12 @@ impl Watch {
     }
 }
 
-/// The last known mounts of the nodes that have not answered.
+/// The last known mounts of the online nodes that have not answered. An unreachable node may have been evicted.
 fn silent_mounts(state: &State, old: &Health, reports: &Reports) -> Vec<(NodeId, BootId)> {
     if state.version < version::PLACEMENT_AWAITS_CEPH {
         return Vec::new();
     }
-    let silent = state.nodes.values().filter(|it| !reports.contains_key(&it.id));
+    let silent = state.nodes.values().filter(|it| it.is_online() && !reports.contains_key(&it.id));
     silent
         .filter(|it| old.was_last_mounted_on(it))
         .filter_map(|it| Some((it.id, it.boot_id?)))
