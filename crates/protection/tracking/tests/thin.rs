@@ -136,6 +136,16 @@ fn every_checkpoint_survives_writes_growth_crashes_and_reverts_to_the_others() {
 }
 
 #[test]
+fn a_deleted_copy_is_released_before_the_next_checkpoint() {
+    let root = tempfile::tempdir().unwrap();
+    let writer = Writer::first(root.path());
+    writer.take(0);
+    assert!(writer.copies.load(&writer.file).unwrap());
+    thin::remove(&writer.copy(0)).unwrap();
+    assert!(!writer.copies.load(&writer.file).unwrap());
+}
+
+#[test]
 fn space_follows_the_changes_and_a_full_copy_needs_no_disk() {
     let root = tempfile::tempdir().unwrap();
     let writer = Writer::first(root.path());
