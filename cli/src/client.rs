@@ -185,6 +185,11 @@ impl Cluster {
         &self.endpoints
     }
 
+    /// Gives a slow request this long, unless `--timeout` has set another limit.
+    pub fn allowing(self, time: Duration) -> Self {
+        Self { deadline: self.deadline.or(Some(Instant::now() + time)), ..self }
+    }
+
     /// A copy without the deadline, for cleaning up when `--timeout` may have run out.
     pub fn without_deadline(&self) -> Self {
         let endpoints = self.endpoints.clone();

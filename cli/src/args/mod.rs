@@ -119,7 +119,7 @@ pub struct Global {
     /// Leave the task running. Unlike --no-wait, this covers copies, backups, restores and disaster recovery
     #[arg(long, global = true)]
     pub detach: bool,
-    /// Time limit for the whole command, such as 30s [default: 15s for a reply, no limit for a task]
+    /// Time limit for the whole command, such as 30s [default: 15s for most replies, no limit for a task]
     #[arg(long, value_name = "TIME", value_parser = parse::duration, global = true)]
     pub timeout: Option<Duration>,
     /// Use this context instead of the current one

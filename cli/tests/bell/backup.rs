@@ -246,13 +246,18 @@ fn a_policy_takes_the_time_zone_of_this_machine() {
 }
 
 #[test]
-fn utc_needs_no_entry_in_the_time_zone_database() {
-    let ((lab, state), zones) = (mock::serve(), tempfile::tempdir().unwrap());
-    // An empty directory would be ignored in favour of the system's.
-    std::fs::write(zones.path().join("Other"), "TZif").unwrap();
+#[ignore = "needs the right to mount"]
+fn utc_needs_no_time_zone_database() {
+    const HIDE: &str = "mount -t tmpfs none /usr/share/zoneinfo && exec \"$@\"";
+    let (lab, state) = mock::serve();
     let set = |zone: &str| {
-        let line = format!("backup policy set p --vm a --schedule @daily --time-zone {zone}");
-        Ran::from(lab.command(&line).env("TZDIR", zones.path()).output().unwrap())
+        let bell = lab
+            .command(&format!("backup policy set p --vm a --schedule @daily --time-zone {zone}"));
+        let mut hidden = std::process::Command::new("unshare");
+        hidden.args(["--mount", "sh", "-c", HIDE, "sh"]);
+        hidden.arg(bell.get_program()).args(bell.get_args());
+        hidden.envs(bell.get_envs().filter_map(|(name, value)| Some((name, value?))));
+        Ran::from(hidden.env_remove("TZDIR").output().unwrap())
     };
     expect(&set("Europe/Berlin"), 2, "tzdata");
     assert_eq!(set("utc").code, 0);

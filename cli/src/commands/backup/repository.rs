@@ -1,6 +1,7 @@
 //! `bell backup repo …`.
 
 use std::path::Path;
+use std::time::Duration;
 
 use bellwether_proto::v1;
 use serde_json::json;
@@ -12,6 +13,10 @@ use crate::commands::Session;
 use crate::commands::access::require_version;
 use crate::exit::{Exit, Failure, Subject};
 use crate::output::{ToJson, backup as view, escape};
+
+/// The leader has the nodes open a repository in up to three rounds, and waits 30 s for a silent one. Its error is more
+/// useful than a timeout here.
+const OPENING_TIMEOUT: Duration = Duration::from_secs(100);
 
 pub async fn run(session: &Session<'_>, command: BackupRepoCommand) -> Result<(), Failure> {
     match command {
@@ -78,7 +83,10 @@ async fn add(
         required_id: required_id.unwrap_or_default(),
     };
     let call = async |mut client: Backups| client.add_repository(request.clone()).await;
-    let added = session.cluster()?.change(&what, &Subject::Backup, call).await?;
+    let cluster = session.cluster()?.allowing(OPENING_TIMEOUT);
+    let check = "check `bell backup repo list` before you retry; it may take a minute to appear";
+    let added = (cluster.change(&what, &Subject::Backup, call).await)
+        .map_err(|it| if it.exit == Exit::Unknown { it.remedy(check) } else { it })?;
     session.output.result(&added.to_json(), || {
         let name = &added.name;
         let place = view::place(&added);
@@ -115,6 +123,7 @@ async fn set(
     let call = async |mut client: BackupRecovery| client.edit_repository(request.clone()).await;
     let changed = session
         .cluster()?
+        .allowing(OPENING_TIMEOUT)
         .change(&format!("change repository {name}"), &Subject::Backup, call)
         .await;
     let repeat = "keep the old and the new secrets, and repeat the command";

@@ -139,8 +139,7 @@ impl Host {
 }
 
 const NAME_REMEDY: &str = "omit --name; it cannot be changed while the host is in a cluster";
-const ADDRESS_REMEDY: &str =
-    "omit --address, or change the address with `bell node set-address IP`";
+const ADDRESS_REMEDY: &str = "omit --address; to change it, see `bell node set-address --help`";
 
 fn unchanged<T>(option: &str, given: Option<&T>, present: &T, remedy: &str) -> Result<(), Failure>
 where
@@ -159,7 +158,7 @@ fn default_address(output: &Output) -> IpAddr {
     address::of_default_route().unwrap_or_else(|| {
         output.warning(
             "No default route was found (see `ip route`), so this host uses 127.0.0.1, which other \
-             hosts cannot reach. Choose another with --address, or later with `bell node set-address IP`.",
+             hosts cannot reach. Choose another with --address, or see `bell node set-address --help`.",
         );
         Ipv4Addr::LOCALHOST.into()
     })

@@ -76,8 +76,8 @@ fn warn_of_obstacles(output: &Output, token: &HostToken, status: &v1::ClusterSta
     let is_loopback = |address: &str| address.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
     if let Some(member) = members.find(|member| is_loopback(&member.address)) {
         output.warning(&format!(
-            "The controller {} has the loopback address {}, which other hosts cannot reach. Run \
-             `bell node set-address IP` on its host, and create a new token.",
+            "The controller {} has the loopback address {}, which other hosts cannot reach. \
+             Change it as `bell node set-address --help` says, and create a new token.",
             member.name, member.address
         ));
     }

@@ -31,6 +31,8 @@ pub struct State {
     pub is_committed: bool,
     /// A read that includes this offset fails.
     pub damaged_at: Option<u64>,
+    /// Whether the outcome of adding a repository is unknown.
+    pub loses_addition: bool,
     requests: Vec<Box<dyn Any + Send>>,
 }
 
@@ -65,9 +67,9 @@ async fn route(call: Call<State>) -> Reply {
             call.$kind(record_and_reply).await
         }};
     }
-    let (has_result, is_committed) = {
+    let (has_result, is_committed, loses_addition) = {
         let state = call.state.lock();
-        (state.result.is_some(), state.is_committed)
+        (state.result.is_some(), state.is_committed, state.loses_addition)
     };
     match call.method.as_str() {
         "AwaitTask" if has_result => answer!(stream, TaskRequest, |state, _| {
@@ -80,6 +82,7 @@ async fn route(call: Call<State>) -> Reply {
         "GetTask" => answer!(unary, TaskRequest, |state, _| task(state)),
         "CancelTask" if is_committed => Status::failed_precondition("too late").into_http(),
         "CancelTask" => answer!(unary, TaskRequest, |_, _| CancelTaskReply::default()),
+        "AddRepository" if loses_addition => Status::unavailable("the leader changed").into_http(),
         "AddRepository" => answer!(unary, AddRepositoryRequest, |_, it| {
             Repository {
                 name: it.name,

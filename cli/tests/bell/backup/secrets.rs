@@ -29,6 +29,14 @@ fn a_generated_key_is_private_random_and_never_overwritten() {
 }
 
 #[test]
+fn an_addition_with_an_unknown_outcome_points_to_the_list_of_repositories() {
+    let (lab, state) = mock::serve();
+    state.lock().loses_addition = true;
+    let add = format!("backup repo add nas --path /nas --key-file {}", lab.file("key", KEY));
+    expect(&lab.bell(&add), 6, "check `bell backup repo list`");
+}
+
+#[test]
 fn a_text_key_is_the_same_however_it_was_saved_and_a_binary_one_is_unchanged() {
     let (lab, state) = mock::serve();
     let add = |bytes: &[u8]| {
