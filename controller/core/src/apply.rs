@@ -20,6 +20,7 @@ impl State {
         let (at, touched) = (command.at, command.change.vm(self));
         let may_delete_access =
             matches!(command.change, Change::Auth(_) | Change::Directory(_) | Change::Pool(_));
+        let is_step = matches!(command.change, Change::Begin { .. } | Change::Advance { .. });
         let awaited_nodes = self.awaits_nodes();
         let outcome = self.change_and_settle(at, touched, |state| state.change(command));
         if may_delete_access {
@@ -28,7 +29,7 @@ impl State {
         self.resume_fills(at);
         self.forget_released_replica_disks();
         self.lose_missing_nodes(at, awaited_nodes);
-        self.settle_incidents(at);
+        self.settle_incidents(at, if is_step { touched } else { None });
         debug_assert!(self.invariants().is_ok(), "{:?}", self.invariants());
         outcome
     }

@@ -145,17 +145,20 @@ impl State {
     }
 
     /// Updates the open incidents after a command.
-    pub(crate) fn settle_incidents(&mut self, at: u64) {
+    ///
+    /// `only` is the VM whose task the command has begun or advanced. Such a command decides nothing about other VMs. A
+    /// failover takes several, so examining all waiting VMs each time would cost the square of their number.
+    pub(crate) fn settle_incidents(&mut self, at: u64, only: Option<VmId>) {
         let mut has_ended = false;
         for index in 0..self.incidents.all.len() {
             let incident = &self.incidents.all[index];
             if !incident.is_open() {
                 continue;
             }
-            let updates = Vec::from_iter(incident.waiting().filter_map(|it| self.follow(at, it)));
-            for vm in updates {
+            for vm in self.updates(at, incident, only) {
                 self.incidents.all[index].vms.insert(vm.id, vm);
             }
+            debug_assert_eq!(self.updates(at, &self.incidents.all[index], None), []);
             if self.is_over(&self.incidents.all[index]) {
                 let incident = &mut self.incidents.all[index];
                 incident.ended_at = Some(at);
@@ -168,12 +171,21 @@ impl State {
         }
     }
 
+    /// The new records of an incident's waiting VMs, or of `only` that one.
+    fn updates(&self, at: u64, incident: &Incident, only: Option<VmId>) -> Vec<AffectedVm> {
+        match only {
+            None => incident.waiting().filter_map(|it| self.follow(at, it)).collect(),
+            Some(vm) if incident.awaits(vm) => Vec::from_iter(self.follow(at, &incident.vms[&vm])),
+            Some(_) => Vec::new(),
+        }
+    }
+
     fn is_over(&self, incident: &Incident) -> bool {
         let is_missed = self.lacks_node(incident) || self.lacks_controller(incident);
         // An operator accepts that a host stays down by draining its node.
         let node = incident.node.and_then(|id| self.nodes.get(&id));
         let is_accepted = node.is_some_and(|node| node.cordoned && !node.is_online());
-        incident.waiting().next().is_none() && (!is_missed || is_accepted)
+        (!is_missed || is_accepted) && incident.waiting().next().is_none()
     }
 
     /// The new record of a waiting VM, if it has got a fence proof or its outcome is decided.
