@@ -494,6 +494,13 @@ impl Disk {
         }
     }
 
+    /// Lets the points do their remaining work while submitted changes are in flight.
+    pub(super) fn finish_preserving(&self) {
+        for preserved in self.preserved.read().iter().filter_map(Weak::upgrade) {
+            preserved.finish_saving();
+        }
+    }
+
     /// Whether direct I/O may use guest memory without a copy.
     pub fn is_vectored(&self) -> bool {
         self.is_vectored

@@ -2,8 +2,11 @@
 //! keeps writing. Before a block changes, it is copied to a scratch file if the reader still needs it.
 //!
 //! Unlike a checkpoint's copy ([`super::old`]), a point copies no other blocks, and frees a block's scratch space once
-//! the block has been read. A reader never holds the lock during I/O, so a slow one does not delay the guest. If a copy
-//! fails or the scratch space is used up, the point fails and the guest keeps running.
+//! the block has been read. A reader does not hold the lock while it reads, so a slow one does not delay the guest. If a
+//! copy fails or the scratch space is used up, the point fails and the guest keeps running.
+//!
+//! The guest's write waits only until the old data is in memory. That goes to the scratch file while the write is in
+//! flight, or else before anything uses the file or the buffer.
 
 use std::fs::File;
 use std::io;
@@ -44,6 +47,8 @@ struct Blocks {
     /// The changed blocks whose old contents are in the scratch file.
     copied: Bitmap,
     buffer: AlignedBuf,
+    /// The changed blocks whose old contents are only in `buffer`.
+    buffered: Option<Range<u64>>,
 }
 
 impl Preserved {
@@ -55,6 +60,7 @@ impl Preserved {
             changed: Bitmap::new(unit),
             copied: Bitmap::new(unit),
             buffer: AlignedBuf::new(BLOCK_BYTES as usize),
+            buffered: None,
         };
         Ok(Self {
             bytes,
@@ -94,16 +100,32 @@ impl Preserved {
     }
 
     fn copy(&self, disk: &File, blocks: &mut Blocks, run: &Range<u64>) -> io::Result<()> {
+        self.write_buffer(blocks);
         let bytes = run.end - run.start;
         let data = &mut blocks.buffer.as_mut_slice()[..bytes as usize];
         disk.read_exact_at(data, self.codec.start() + run.start)?;
         self.budget.take(bytes)?;
-        if !is_zero(data) {
+        if is_zero(data) {
+            blocks.copied.set(run);
+        } else {
             self.room.take(&self.scratch, bytes)?;
-            self.scratch.write_all_at(data, run.start)?;
+            blocks.buffered = Some(run.clone());
         }
-        blocks.copied.set(run);
         Ok(())
+    }
+
+    /// Does the part of [`Self::save`] that the change need not wait for. Call it once the change is submitted.
+    pub fn finish_saving(&self) {
+        self.write_buffer(&mut self.blocks.lock());
+    }
+
+    fn write_buffer(&self, blocks: &mut Blocks) {
+        let Some(run) = blocks.buffered.take() else { return };
+        let data = &blocks.buffer.as_slice()[..(run.end - run.start) as usize];
+        if let Err(error) = self.scratch.write_all_at(data, run.start) {
+            return self.budget.fail_copy(&error);
+        }
+        blocks.copied.set(&run);
     }
 
     /// The blocks that the guest has written since the preserved instant.
@@ -123,7 +145,8 @@ impl Preserved {
         // Look for changed blocks only after the read. A block is marked as changed before the guest's write to it
         // begins. So if the read saw any new data, that block is marked by now.
         let changed: Vec<_> = {
-            let blocks = self.blocks.lock();
+            let mut blocks = self.blocks.lock();
+            self.write_buffer(&mut blocks);
             let in_range = self.blocks_in(&(offset..offset + into.len() as u64));
             in_range
                 .flat_map(|block| runs(&blocks.changed, &block, true))
@@ -148,6 +171,7 @@ impl Preserved {
         let is_whole = |block: &Range<u64>| range.start <= block.start && block.end <= range.end;
         for block in self.blocks_in(range).filter(is_whole) {
             let mut blocks = self.blocks.lock();
+            self.write_buffer(&mut blocks);
             blocks.needed.iter_mut().for_each(|needed| needed.clear(&block));
             let copied = runs(&blocks.copied, &block, true);
             if !copied.is_empty() {
@@ -216,6 +240,32 @@ mod tests {
         assert!(preserved.read(&disk, 0, &mut read[..BLOCK]).is_err());
         preserved.read(&disk, BLOCK_BYTES, &mut read[..BLOCK]).unwrap();
         assert!(read == [1; LENGTH]);
+    }
+
+    #[test]
+    fn old_data_that_is_still_in_memory_is_read_and_released() {
+        let (disk, preserved) = preserved(1);
+        change(&disk, &preserved, 0);
+        let mut read = vec![0; BLOCK];
+        preserved.scratch.read_exact_at(&mut read, 0).unwrap();
+        assert!(is_zero(&read), "the change has waited for the scratch file");
+        preserved.release(&(0..BLOCK_BYTES));
+        // The budget has one page, so this needs the one that was released.
+        change(&disk, &preserved, BLOCK);
+        preserved.read(&disk, BLOCK_BYTES, &mut read).unwrap();
+        assert!(read == [1; BLOCK] && !preserved.budget.has_failed());
+    }
+
+    #[test]
+    fn a_late_failure_of_the_scratch_file_fails_the_point() {
+        let (disk, mut preserved) = preserved(1);
+        let file = tempfile::NamedTempFile::new().unwrap();
+        file.as_file().set_len(LENGTH as u64).unwrap();
+        preserved.scratch = File::open(file.path()).unwrap();
+        change(&disk, &preserved, 0);
+        preserved.finish_saving();
+        assert!(preserved.budget.has_failed());
+        assert!(preserved.read(&disk, 0, &mut vec![0; BLOCK]).is_err());
     }
 
     #[test]

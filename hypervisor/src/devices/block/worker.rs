@@ -477,7 +477,8 @@ impl<'a> Worker<'a> {
             return;
         }
         if self.may_submit() {
-            return self.backend.submit(&self.shared.disk, self.ready.drain(..));
+            self.backend.submit(&self.shared.disk, self.ready.drain(..));
+            return self.shared.disk.finish_preserving();
         }
         for submission in std::mem::take(&mut self.ready) {
             match submission {
