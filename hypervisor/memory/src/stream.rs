@@ -120,7 +120,7 @@ impl<S: BatchSink + Send> BatchSender<S> {
                 .step_by(HUGE_PAGE as usize)
                 .map(move |at| (region, at..end.min(at + HUGE_PAGE)))
         }));
-        let sent = Self::share(streams, copier, &parts, |this, (region, range), tally| {
+        let sent = Self::share(streams, copier, &parts, true, |this, (region, range), tally| {
             for offset in range.clone().step_by(BATCH_BYTES as usize) {
                 let length = BATCH_BYTES.min(range.end - offset);
                 let Some(in_use) = copier.reset_dirty_log(*region, offset, length)? else {
@@ -143,7 +143,7 @@ impl<S: BatchSink + Send> BatchSender<S> {
     ) -> Result<RoundStats, PreCopyError> {
         let pages: Vec<u64> = set.pages().collect();
         let parts = Vec::from_iter(pages.chunks(PART_PAGES));
-        let (stats, done) = Self::share(streams, copier, &parts, |this, part, tally| {
+        let (stats, done) = Self::share(streams, copier, &parts, false, |this, part, tally| {
             let part = PageSet::of(copier.ram, part);
             if let Some(log) = copier.log {
                 part.clear_in(log, &StopSignal::default()).map_err(PreCopyError::Log)?;
@@ -167,20 +167,27 @@ impl<S: BatchSink + Send> BatchSender<S> {
         streams: &mut [Self],
         copier: &Copier<'_>,
         parts: &[T],
+        is_first: bool,
         send: impl Fn(&mut Self, &T, &Tally) -> Result<(), PreCopyError> + Sync,
     ) -> Result<(RoundStats, usize), PreCopyError> {
         let threads = parts.len().clamp(1, streams.len());
         let tally = Tally::default();
-        let (free, next) = (Mutex::new(streams.iter_mut()), AtomicUsize::new(0));
+        let (free, next) = (Mutex::new(streams.iter_mut().enumerate()), AtomicUsize::new(0));
         workers::run("send", threads, Caller::Works, || {
-            let Some(this) = free.lock().next() else {
+            let Some((index, this)) = free.lock().next() else {
                 return Ok(());
             };
+            // The first round is long, so its further streams offer their CPUs to the guests. Between two parts they
+            // hold no work, so waiting there delays no page.
+            let gives_way = is_first && index > 0;
             while !copier.stop.is_set()
                 && let Some(part) = parts.get(next.fetch_add(1, Ordering::Relaxed))
             {
                 send(this, part, &tally)
                     .inspect_err(|_| next.store(parts.len(), Ordering::Relaxed))?;
+                if gives_way && next.load(Ordering::Relaxed) < parts.len() {
+                    std::thread::yield_now();
+                }
             }
             Ok::<_, PreCopyError>(())
         })?;

@@ -220,7 +220,7 @@ impl Session {
             _ => return refused("the destination was prepared for another VM or memory size"),
         }
         link.send(&Message::Done)?;
-        match self.receive_rounds(link)? {
+        match self.receive_rounds(link, false)? {
             Message::End { token, sections } => {
                 self.batches.finish();
                 let sections = sections.into_iter().map(from_wire).collect();
@@ -233,7 +233,7 @@ impl Session {
 
     /// Serves one of the other streams. If it fails, the source misses a reply, and ends the transfer.
     fn assist(&self, mut link: Link) {
-        if let Err(error) = self.receive_rounds(&mut link) {
+        if let Err(error) = self.receive_rounds(&mut link, true) {
             if !matches!(error, BatchError::Read(_)) {
                 tracing::warn!(%error, "a migration stream has failed");
             }
@@ -241,15 +241,22 @@ impl Session {
         }
     }
 
-    /// Returns the first message that is not part of a round.
-    fn receive_rounds(&self, link: &mut Link) -> Result<Message, BatchError> {
+    /// Returns the first message that is not part of a round. With `gives_way`, it offers its CPU to the host's guests
+    /// after each batch of the first round. Later rounds are short, and the last one is downtime.
+    fn receive_rounds(&self, link: &mut Link, mut gives_way: bool) -> Result<Message, BatchError> {
         loop {
             match link.next()? {
                 Frame::Batch => {
                     // Count at least one byte, so that a batch with only all-zero pages also counts as progress.
                     self.bytes.fetch_add(self.batches.receive(link)?.max(1), Ordering::Relaxed);
+                    if gives_way {
+                        thread::yield_now();
+                    }
                 }
-                Frame::Message(Message::Mark) => link.send(&Message::Done)?,
+                Frame::Message(Message::Mark) => {
+                    gives_way = false;
+                    link.send(&Message::Done)?;
+                }
                 Frame::Message(other) => return Ok(other),
             }
         }
