@@ -38,6 +38,8 @@ use crate::devices::virtio::suppression::{Suppressed, has_available, wants_inter
 
 /// The most operations in one submission. The storage works on them while the worker prepares the next ones.
 const BATCH: usize = 16;
+/// With more requests in flight, the storage has work while the worker wakes, so spinning would gain little.
+const POLLED_REQUESTS_MAX: usize = 4;
 /// How long a worker gives way to the others while they take turns.
 const TURN_PAUSE: Duration = Duration::from_micros(100);
 
@@ -279,6 +281,7 @@ impl<'a> Worker<'a> {
             0 => &mut self.driver_polling,
             // Spinning would only take CPU time from the pool.
             _ if matches!(self.backend, IoBackend::Threads(_)) => return false,
+            count if count > POLLED_REQUESTS_MAX => return false,
             _ => &mut self.storage_polling,
         };
         polling.spin(|| self.backend.has_done() || takes && active.has_available(memory))
