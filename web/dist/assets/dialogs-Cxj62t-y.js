@@ -1,0 +1,1 @@
+export{n as CreateNetwork}from"./dialogs-CoyPb38R.js";

@@ -1,1 +1,0 @@
-export{n as WhatIf}from"./forecast-Ba8koyK-.js";

@@ -1,0 +1,1 @@
+export{n as WhatIf}from"./forecast-WRr0Nges.js";

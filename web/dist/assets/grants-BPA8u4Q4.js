@@ -1,1 +1,0 @@
-export{t as AddGrant}from"./grants-D98z_8mK.js";

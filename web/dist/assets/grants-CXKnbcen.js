@@ -1,0 +1,1 @@
+export{t as AddGrant}from"./grants-Dz0AXgwC.js";

@@ -1,1 +1,0 @@
-export{t as EditPool,n as Pools}from"./pools-DLBULCkt.js";

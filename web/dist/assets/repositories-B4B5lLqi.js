@@ -1,0 +1,1 @@
+export{t as AddRepository}from"./repositories-j7a0CPyf.js";

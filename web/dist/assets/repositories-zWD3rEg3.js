@@ -1,1 +1,0 @@
-export{t as AddRepository}from"./repositories-CJ3HDqOK.js";

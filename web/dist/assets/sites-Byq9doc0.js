@@ -1,1 +1,0 @@
-export{t as Invite}from"./sites-C036MqyY.js";

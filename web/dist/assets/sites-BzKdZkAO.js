@@ -1,0 +1,1 @@
+export{t as Invite}from"./sites-DG0Qc-VT.js";

@@ -1,0 +1,1 @@
+export{t as CreateUser}from"./users-HKcuehr_.js";

@@ -1,1 +1,0 @@
-export{t as CreateUser}from"./users-Bw3VAYmY.js";

@@ -1,0 +1,1 @@
+export{n as Validation}from"./validation-CEz32wn5.js";

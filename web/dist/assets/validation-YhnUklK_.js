@@ -1,1 +1,0 @@
-export{n as Validation}from"./validation-ZYspBPWn.js";
