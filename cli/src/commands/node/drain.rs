@@ -19,6 +19,8 @@ use crate::watch::{across_outage, before};
 
 /// The interval between polls of the node.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The interval once the last VMs are migrating or next in turn, so that a script can go on as soon as the node is empty.
+const LAST_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Shows the drain's progress until the node is empty.
 pub async fn wait(
@@ -61,7 +63,8 @@ async fn watch(
         let under_way_mib = under_way_mib(cluster, &node, &reply.tasks).await;
         let so_far = drain.so_far(&node, under_way_mib, drain.begun.elapsed());
         progress.show_text(&line(&node, &so_far));
-        sleep(POLL_INTERVAL).await;
+        let is_ending = !reply.tasks.is_empty() && node.vms.len() <= 2 * reply.tasks.len();
+        sleep(if is_ending { LAST_POLL_INTERVAL } else { POLL_INTERVAL }).await;
         reply = poll_node(cluster, &node.name, stopped_waiting).await?;
     }
 }
