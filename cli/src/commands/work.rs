@@ -44,9 +44,9 @@ pub fn stream_failure(what: &str, subject: &Subject, status: &tonic::Status) -> 
     let is_unknown = is_lost || matches!(failure.exit, Exit::Unknown | Exit::Unreachable);
     match subject {
         Subject::Recovery if is_unknown => {
-            outcome_unknown(what, &reason_of(status)).remedy(CHECK_RECOVERY)
+            Failure::outcome_unknown(what, &reason_of(status)).remedy(CHECK_RECOVERY)
         }
-        _ if is_unknown => outcome_unknown(what, &reason_of(status)),
+        _ if is_unknown => Failure::outcome_unknown(what, &reason_of(status)),
         Subject::Backup | Subject::Recovery => failure,
         _ if status.code() == tonic::Code::ResourceExhausted => {
             failure.remedy("`bell storage list` shows the free space of each storage")
@@ -60,12 +60,6 @@ pub fn stream_failure(what: &str, subject: &Subject, status: &tonic::Status) -> 
 pub fn cancelled(what: &str, exit: Exit) -> Failure {
     let reason = if exit == Exit::Unknown { "timed out, which cancels it" } else { "cancelled" };
     Failure::new(exit, format!("cannot {what}: {reason}"))
-}
-
-/// The failure for work whose outcome is unknown, and may not appear in the task list either.
-pub fn outcome_unknown(what: &str, reason: &str) -> Failure {
-    Failure::outcome_unknown(what, reason)
-        .remedy("outcome unknown; check with the matching `list` command before you retry")
 }
 
 /// One line of progress on standard error. Dropping it clears the line.

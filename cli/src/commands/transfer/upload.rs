@@ -27,7 +27,7 @@ use super::warm_copies::{self, COPYING};
 use crate::client::{Cluster, Storages};
 use crate::commands::disk::volume::{self, Kind};
 use crate::commands::storage;
-use crate::commands::work::{Local, cancel_task, outcome_unknown, result_of, stream_failure};
+use crate::commands::work::{Local, cancel_task, result_of, stream_failure};
 use crate::exit::{Exit, Failure, Subject};
 use crate::watch::{Rpc, Watcher};
 
@@ -415,7 +415,7 @@ async fn attempt(
     let reply = match early {
         Some(reply) => reply,
         None => local.or_cancelled(call).await.map_err(|_| {
-            Stop::Local(outcome_unknown(what, "cancelled after all the data was sent"))
+            Stop::Local(Failure::outcome_unknown(what, "cancelled after all the data was sent"))
         })?,
     };
     reply.map(Response::into_inner).map_err(Stop::Remote)

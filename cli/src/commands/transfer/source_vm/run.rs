@@ -17,8 +17,7 @@ use crate::command_line::cluster_options;
 use crate::commands::transfer::appliance::follow_upload;
 use crate::commands::vm::batch::{self, Report};
 use crate::commands::work::{
-    self, Follower, Interrupt, Local, OnInterrupt, cancel_task, outcome_unknown, stream_failure,
-    unfinished,
+    self, Follower, Interrupt, Local, OnInterrupt, cancel_task, stream_failure, unfinished,
 };
 use crate::commands::{Session, check_tasks};
 use crate::exit::{Exit, Failure, Subject};
@@ -259,7 +258,7 @@ pub async fn begun_task(
     match last {
         Ok(Ok(reply)) => Ok(reply.task),
         Ok(Err(status)) => Err(stream_failure(what, &Subject::Cluster, &status)),
-        Err(_) => Err(outcome_unknown(what, "stopped waiting for its task to begin")),
+        Err(_) => Err(Failure::outcome_unknown(what, "stopped waiting for its task to begin")),
     }
 }
 
