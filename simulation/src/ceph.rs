@@ -9,11 +9,11 @@ use bellwether_controller_steps::Leader;
 use bellwether_core::State;
 use bellwether_core::access::auth::Secret;
 use bellwether_core::command::Change;
-use bellwether_core::storage::ceph::ManagedChange;
 use bellwether_core::storage::ceph::health::Watch;
 use bellwether_core::storage::ceph::snapshot::{
     DATA_POOL, Data, HostReport, METADATA_POOL, Osd, Pool, Reports, Snapshot,
 };
+use bellwether_core::storage::ceph::{Health, ManagedChange};
 use bellwether_types::NodeId;
 
 use crate::controller::Leadership;
@@ -29,11 +29,18 @@ const NOTICED_AFTER: Nanos = 12 * SECOND;
 const REBUILT_AFTER: Nanos = 40 * SECOND;
 const END_MS: u64 = 300_000;
 
-/// The times of the reboots.
-#[derive(Default)]
-pub(crate) struct Model(Vec<Nanos>);
+/// In a rolling reboot, some node misses one in this many rounds.
+const ROUNDS_PER_MISS: u64 = 8;
 
-/// Runs a rolling reboot, while controllers are killed.
+#[derive(Default)]
+pub(crate) struct Model {
+    /// The times of the reboots.
+    reboots: Vec<Nanos>,
+    /// Chooses the rounds that a node misses, if any do.
+    misses: Option<Rng>,
+}
+
+/// Runs a rolling reboot, while controllers are killed and nodes miss rounds.
 pub fn rolling_reboot(seed: u64) -> (Run, usize) {
     let mut rng = Rng::of(seed, "ceph");
     let mut events = vec![Timed {
@@ -53,20 +60,24 @@ pub fn rolling_reboot(seed: u64) -> (Run, usize) {
         heal_at_ms: END_MS,
         settle_ms_max: None,
     };
-    run(&scenario)
+    run_with(&scenario, Model { misses: Some(rng), ..Model::default() })
 }
 
 /// Runs a scenario of three hosts on managed Ceph. Returns the run, and how many hosts have rebooted.
 pub fn run(scenario: &Scenario) -> (Run, usize) {
+    run_with(scenario, Model::default())
+}
+
+fn run_with(scenario: &Scenario, model: Model) -> (Run, usize) {
     let world = World::new(scenario.seed, &scenario.cluster);
-    *world.ceph.borrow_mut() = Some(Model::default());
+    *world.ceph.borrow_mut() = Some(model);
     let run = run_in(Rc::clone(&world), scenario, |_| {});
-    (run, world.ceph.take().unwrap_or_default().0.len())
+    (run, world.ceph.take().unwrap_or_default().reboots.len())
 }
 
 pub(crate) fn note_reboot(world: &World, node: NodeId) {
     let (mut model, now) = (world.ceph.borrow_mut(), world.kernel.now());
-    let Some(Model(reboots)) = &mut *model else { return };
+    let Some(Model { reboots, .. }) = &mut *model else { return };
     if reboots.last().is_some_and(|at| now < at + REBUILT_AFTER) {
         world
             .oracle
@@ -88,7 +99,13 @@ async fn reconcile(world: Shared, leader: Leadership) {
         let change = if leader.state().ceph.is_some() {
             let (state, seen) = (leader.state(), snapshot(&world));
             leader.this.await_ceph_clients(seen.awaited());
-            watch.round(&state, &reports(&state), Some(&seen), leader.now_ms()).0
+            let (mut reports, silent) = (reports(&state), choose_silent(&world));
+            reports.retain(|node, _| Some(*node) != silent);
+            let change = watch.round(&state, &reports, Some(&seen), leader.now_ms()).0;
+            if let (Some(node), Some(ManagedChange::Note { health, .. })) = (silent, &change) {
+                check_mount_kept(&world, &state, node, health);
+            }
+            change
         } else {
             Some(ManagedChange::Create {
                 fsid: "f".into(),
@@ -103,6 +120,30 @@ async fn reconcile(world: Shared, leader: Leadership) {
             let _repeated_later = leader.propose(change).await;
         }
         leader.sleep(Duration::from_secs(2)).await;
+    }
+}
+
+/// The node that misses this round, if any.
+fn choose_silent(world: &World) -> Option<NodeId> {
+    let mut model = world.ceph.borrow_mut();
+    let rng = model.as_mut()?.misses.as_mut()?;
+    if rng.below(ROUNDS_PER_MISS) != 0 {
+        return None;
+    }
+    Some(NodeId(rng.within(1, 3)))
+}
+
+/// An online node that only misses a round must still be able to get VMs.
+fn check_mount_kept(world: &World, state: &State, id: NodeId, new: &Health) {
+    let (Some(ceph), Some(node)) = (&state.ceph, state.nodes.get(&id)) else { return };
+    let Some(boot) = node.boot_id else { return };
+    let has_mount =
+        |it: &Health| it.mounted.contains(&(id, boot)) || it.silent.contains(&(id, boot));
+    if node.is_online() && has_mount(&ceph.health) && !has_mount(new) {
+        world
+            .oracle
+            .borrow_mut()
+            .fail(format!("placement: n{id} loses its mount in a missed round"));
     }
 }
 
@@ -123,7 +164,7 @@ fn reports(state: &State) -> Reports {
 }
 
 fn snapshot(world: &World) -> Snapshot {
-    let last_reboot = world.ceph.borrow().as_ref().and_then(|it| it.0.last().copied());
+    let last_reboot = world.ceph.borrow().as_ref().and_then(|it| it.reboots.last().copied());
     let lacks_copies = last_reboot
         .is_some_and(|at| (NOTICED_AFTER..REBUILT_AFTER).contains(&(world.kernel.now() - at)));
     let all = BTreeSet::from([1, 2, 3].map(NodeId));
