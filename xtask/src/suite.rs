@@ -144,7 +144,7 @@ fn only(scope: Scope) -> Result<()> {
 fn install(scope: Scope) -> Result<()> {
     setup::ensure_test_packages()?;
     setup::ensure_cargo_tool(setup::NEXTEST)?;
-    if scope == Scope::ManagedCeph {
+    if matches!(scope, Scope::CephFaults | Scope::CephDisks | Scope::OtherCeph) {
         setup::ensure(&web::CEPH)?;
     }
     if matches!(scope, Scope::SlowCrates | Scope::SlowProtection | Scope::SlowClusters) {

@@ -77,6 +77,8 @@ const CLUSTER_TESTS: &str = "package(bellwether-cluster-tests) & kind(test)";
 const MIGRATION_TESTS: &str = "test(/^(cancel|change_places|migration_faults|pre_copy|torture)::/)";
 const PROTECTION_TESTS: &str = "test(/^(backup|dr)(_[a-z]+)?::/)";
 const MANAGED_CEPH: &str = "test(managed_ceph::with_servers_)";
+const CEPH_FAULTS: &str = "test(managed_ceph::with_servers_three_hosts)";
+const CEPH_DISKS: &str = "test(managed_ceph::with_servers_two_hosts)";
 /// Part of the name of each test that needs the programs of `cargo xtask setup --servers`.
 pub const WITH_SERVERS: &str = "with_servers_";
 
@@ -92,7 +94,9 @@ pub enum Scope {
     SlowProtection,
     SlowClusters,
     Servers,
-    ManagedCeph,
+    CephFaults,
+    CephDisks,
+    OtherCeph,
 }
 
 impl Scope {
@@ -109,7 +113,9 @@ impl Scope {
                 format!("({slow} & {clusters}) - ({MIGRATION_TESTS} | {PROTECTION_TESTS})")
             }
             Self::Servers => return format!("test({WITH_SERVERS}) - {MANAGED_CEPH}"),
-            Self::ManagedCeph => return MANAGED_CEPH.into(),
+            Self::CephFaults => return CEPH_FAULTS.into(),
+            Self::CephDisks => return CEPH_DISKS.into(),
+            Self::OtherCeph => return format!("{MANAGED_CEPH} - ({CEPH_FAULTS} | {CEPH_DISKS})"),
         };
         format!("({chosen}) - test({WITH_SERVERS})")
     }
@@ -124,7 +130,9 @@ impl Scope {
             Self::SlowProtection => "the slow cluster tests of backups and of two sites",
             Self::SlowClusters => "the other slow cluster tests",
             Self::Servers => "the tests against real servers",
-            Self::ManagedCeph => "the tests of managed Ceph",
+            Self::CephFaults => "the faults of hosts with managed Ceph",
+            Self::CephDisks => "the changes of managed Ceph's disks",
+            Self::OtherCeph => "the other tests of managed Ceph",
         }
     }
 
