@@ -130,7 +130,8 @@ impl Line {
     }
 }
 
-fn value<'a>(text: &'a str, key: &str) -> Option<&'a str> {
+/// The value of a word `key=value` in a line.
+pub fn value<'a>(text: &'a str, key: &str) -> Option<&'a str> {
     text.split(' ').find_map(|word| word.strip_prefix(key)?.strip_prefix('='))
 }
 

@@ -25,7 +25,7 @@ pub struct Args {
     /// The guest uses only this many MiB of its 1 GiB [default: all; 32 on an emulated host]
     #[arg(long, value_name = "MIB")]
     in_use: Option<String>,
-    /// How often each failure is measured [default: 3]
+    /// How often the guest's speed and each failure are measured [default: 3]
     #[arg(long, value_name = "N")]
     turns: Option<String>,
     /// The build to measure; `lab` compiles in half the time, but its programs run more slowly

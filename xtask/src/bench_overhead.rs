@@ -5,17 +5,18 @@ use anyhow::Result;
 use crate::cluster;
 use crate::command::{Profile, forwarded};
 
-/// Measure the CPU time of a migration and the duration of a drain, each beside its lower bound
+/// Measure the CPU time of a migration, the duration of a drain and the cost of several streams
 ///
-/// The row `cpu` compares the CPU time of both hosts for a paused guest with that of a program that only encrypts as
+/// The row `cpu` compares the CPU time of both VMMs for a paused guest with that of a program that only encrypts as
 /// much memory, sends it and decrypts it. The row `drain` compares the drain of a node that has 20 VMs with one
-/// migration of their total memory. The guests are idle, so it needs no /dev/kvm.
+/// migration of their total memory. Their guests are idle, so they need no /dev/kvm. The row `streams` compares a busy
+/// guest's downtime and longest silence with the default number of streams and with one.
 #[derive(clap::Args)]
 pub struct Args {
     /// Print the result as one JSON object on standard output
     #[arg(long)]
     json: bool,
-    /// Measure only these rows: cpu, drain
+    /// Measure only these rows: cpu, drain, streams
     #[arg(long, value_name = "ROW,..")]
     only: Option<String>,
     /// The memory that is migrated in each turn, at least 640; the machine needs four times as much [default: 1280]

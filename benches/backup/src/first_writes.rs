@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, bail, ensure};
 use bellwether_cluster_tests::Watch;
 use bellwether_cluster_tests::backup::{SOON, Site};
-use bellwether_cluster_tests::lines::Line;
+use bellwether_cluster_tests::lines::{self, Line};
 use bellwether_cluster_tests::measure::{Plain, median};
 use bellwether_cluster_tests::migration::ask_guest;
 use bellwether_cluster_tests::report::{Goal, Report};
@@ -51,10 +51,10 @@ async fn write_mib_s(site: &Site, watch: &Watch) -> Result<f64> {
         bail!("the guest gave another answer");
     };
     let number = |key: &str| {
-        let text = reply.split(' ').find_map(|word| word.strip_prefix(key));
+        let text = lines::value(&reply, key);
         text.and_then(|it| it.parse::<f64>().ok()).with_context(|| format!("no {key} in `{reply}`"))
     };
-    let mib = number("bytes=")? / f64::from(1 << 20);
+    let mib = number("bytes")? / f64::from(1 << 20);
     ensure!(mib <= DISK_MIB as f64, "the guest has written some blocks twice");
-    Ok(mib * 1e9 / number("ns=")?)
+    Ok(mib * 1e9 / number("ns")?)
 }

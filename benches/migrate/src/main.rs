@@ -82,7 +82,7 @@ struct Cli {
 enum Other {
     /// Measure fault tolerance instead, which is a migration that never ends
     Ft(ft::Args),
-    /// Measure the CPU time of a migration and the duration of a drain instead, each beside its lower bound
+    /// Measure the CPU time of a migration, the duration of a drain and the cost of several streams instead
     Overhead(overhead::Args),
 }
 

@@ -73,6 +73,11 @@ pub fn process_time_s(pid: u32) -> Option<f64> {
     Some(Stat::read(pid)?.ticks as f64 / rustix::param::clock_ticks_per_second() as f64)
 }
 
+/// The CPU time of one process, without that of its children.
+pub fn time_without_children_s(pid: u32) -> Option<f64> {
+    Some(Stat::read(pid)?.own_ticks as f64 / rustix::param::clock_ticks_per_second() as f64)
+}
+
 /// The time that this machine's CPUs have worked.
 pub fn busy_time_s() -> Result<f64> {
     let stat = std::fs::read_to_string("/proc/stat")?;
@@ -90,6 +95,8 @@ struct Stat {
     parent: u32,
     /// The user and kernel time of the process and of the children that it has reaped.
     ticks: u64,
+    /// The same without the children.
+    own_ticks: u64,
 }
 
 impl Stat {
@@ -102,7 +109,8 @@ impl Stat {
         let (_, behind) = text.rsplit_once(')')?;
         let field = |number: usize| behind.split_whitespace().nth(number - 3)?.parse::<u64>().ok();
         let parent = u32::try_from(field(4)?).ok()?;
-        Some(Self { pid, parent, ticks: field(14)? + field(15)? + field(16)? + field(17)? })
+        let own_ticks = field(14)? + field(15)?;
+        Some(Self { pid, parent, ticks: own_ticks + field(16)? + field(17)?, own_ticks })
     }
 }
 
@@ -162,8 +170,9 @@ mod tests {
         let numbers: Vec<String> =
             (4..=52).map(|field| (1_i64 << field.min(50)).to_string()).collect();
         let stat = format!("7 (a) b) S {}", numbers.join(" "));
-        let ticks = (1 << 14) + (1 << 15) + (1 << 16) + (1 << 17);
-        assert_eq!(Stat::parse(7, &stat), Some(Stat { pid: 7, parent: 1 << 4, ticks }));
+        let own_ticks = (1 << 14) + (1 << 15);
+        let ticks = own_ticks + (1 << 16) + (1 << 17);
+        assert_eq!(Stat::parse(7, &stat), Some(Stat { pid: 7, parent: 1 << 4, ticks, own_ticks }));
         assert_eq!(Stat::parse(7, "7 (a) S 1"), None);
     }
 

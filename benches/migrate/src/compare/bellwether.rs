@@ -14,7 +14,7 @@ use super::{Completed, STEADY_TICKS, Vm};
 use crate::task::{MIGRATION_TIMEOUT, done};
 use crate::workload::{ANSWER_TIME, Workload};
 
-const NAME: &str = "compare";
+pub(super) const NAME: &str = "compare";
 /// How often the destination is polled for whether it has loaded all memory.
 const LOAD_POLL_INTERVAL: Duration = Duration::from_millis(5);
 

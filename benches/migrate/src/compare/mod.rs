@@ -9,6 +9,7 @@ pub mod qemu;
 mod report;
 pub mod serial;
 mod silence;
+pub mod streams;
 
 use std::collections::BTreeMap;
 use std::time::Instant;

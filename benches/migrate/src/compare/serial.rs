@@ -161,7 +161,12 @@ impl Serial {
         if workload.in_use_mib.is_none() {
             self.ask("verify-fill", FILL_TIME, |line| *line == Line::FillVerified).await?;
         }
-        // Wait for two passes over the memory, because the first may have begun before this call.
+        self.whole_pass_since(mark).await
+    }
+
+    /// Waits until the guest has checked all the memory that it rewrites.
+    pub async fn whole_pass_since(&self, mark: usize) -> Result<()> {
+        // Wait for two passes, because the first may have begun before the mark.
         let is_pass = |line: &Line| matches!(line, Line::Pattern { .. });
         self.wait(mark, 2, "the guest to verify its memory", FILL_TIME, is_pass).await.map(drop)
     }

@@ -27,7 +27,6 @@ const UNLIMITED_MIB_S: u64 = 1 << 20;
 pub struct Load {
     /// The median, the 99th percentile and the maximum.
     pub round_trips_ms: [f64; 3],
-    pub speed_mib_s: f64,
     pub flushed_per_s: f64,
 }
 
@@ -37,14 +36,18 @@ impl Load {
         let round_trips = replies.iter().map(|it| (it.at - it.asked_at).as_secs_f64() * 1e3);
         Ok(Self {
             round_trips_ms: spread(round_trips.collect()),
-            speed_mib_s: speed_mib_s(serial).await?,
             flushed_per_s: under(serial, "journal_ms", 1, |it| it.flushed).await?,
         })
     }
 }
 
 /// How fast the guest checks its memory, with all the CPU time that it gets.
+///
+/// The measurement begins after a whole pass. KVM maps each page anew once dirty logging is turned on or off. With
+/// shadow paging that also marks the page as dirty, so the first pass sends all of them to the standby again.
 pub async fn speed_mib_s(serial: &Serial) -> Result<f64> {
+    serial.set_rate("verify_mib_s", UNLIMITED_MIB_S).await?;
+    serial.whole_pass_since(serial.mark()).await?;
     under(serial, "verify_mib_s", UNLIMITED_MIB_S, |it| it.verified_mib).await
 }
 

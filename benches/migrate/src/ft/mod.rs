@@ -5,8 +5,10 @@ mod load;
 mod silence;
 
 use std::num::NonZero;
+use std::path::Path;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
+use bellwether_cluster_tests::measure::median;
 use bellwether_cluster_tests::report::Goal::{AtLeast, AtMost};
 use bellwether_cluster_tests::report::Report;
 use bellwether_cluster_tests::torture::standby::protect;
@@ -31,7 +33,7 @@ pub struct Args {
     /// The guest uses only this many MiB of its 1 GiB
     #[arg(long, value_name = "MIB", value_parser = clap::value_parser!(u64).range(16..=512))]
     in_use: Option<u64>,
-    /// How often each failure is measured
+    /// How often the guest's speed and each failure are measured
     #[arg(long, value_name = "N", default_value = "3")]
     turns: NonZero<usize>,
     /// Measure only these rows
@@ -72,6 +74,7 @@ pub async fn run(args: &Args) -> Result<()> {
     serial.set_rate("dirty_mib_s", DIRTY_MIB_S).await?;
     if args.only.contains(&Rows::Cost) {
         cost(&cluster, &serial, &socket, &mut report).await?;
+        speed(&cluster, &serial, &socket, args.turns.get(), &mut report).await?;
     }
     for (mib_s, colo_ms) in PAUSE_RATES_MIB_S.into_iter().zip(colo) {
         protect(&cluster, VM).await?;
@@ -92,30 +95,65 @@ pub async fn run(args: &Args) -> Result<()> {
     Ok(())
 }
 
-/// Measures the guest before, during and after its protection.
+/// Measures the guest's latency and flushes before and during its protection.
 async fn cost(
     cluster: &Cluster,
     serial: &Serial,
-    socket: &std::path::Path,
+    socket: &Path,
     report: &mut Report,
 ) -> Result<()> {
     let plain = Load::measure(serial).await?;
-    let estimate = cluster.bell().json(&["vm", "protect", VM, "--dry-run"]).await?["cost"].take();
-    let vm_id = protect(cluster, VM).await?.vm_id;
-    let generation = load::ready_standby(socket).await?.generation;
-    let ours = Load::measure(serial).await?;
-    ensure!(load::ready_standby(socket).await?.generation == generation, "the standby was lost");
+    let ours = protected(cluster, socket, Load::measure(serial)).await?;
     for (name, goal, at) in [("median", 5.0, 0), ("p99", 30.0, 1)] {
         let (with, without) = (ours.round_trips_ms[at], plain.round_trips_ms[at]);
         let details = json!({ "protected_ms": with, "unprotected_ms": without });
         report.add(&format!("added_latency_{name}_ms"), with - without, AtMost(goal), details);
     }
-    let details = json!({ "unprotected_mib_s": plain.speed_mib_s, "dry_run": estimate });
-    let percent = |speed_mib_s: f64| 100.0 * speed_mib_s / plain.speed_mib_s;
-    report.add("guest_speed_percent", percent(ours.speed_mib_s), AtLeast(90.0), details);
     let details = json!({ "unprotected": plain.flushed_per_s });
     report.add("flushed_writes_per_s", ours.flushed_per_s, AtLeast(200.0), details);
+    Ok(())
+}
 
+/// Measures the guest's speed with a standby. The machine's own speed drifts, so each turn is compared with the mean of
+/// the speeds before and after it.
+async fn speed(
+    cluster: &Cluster,
+    serial: &Serial,
+    socket: &Path,
+    turns: usize,
+    report: &mut Report,
+) -> Result<()> {
+    let (mut during, mut after, mut predicted) = (Vec::new(), Vec::new(), Vec::new());
+    let mut before_mib_s = load::speed_mib_s(serial).await?;
+    for _ in 0..turns {
+        let plan = cluster.bell().json(&["vm", "protect", VM, "--dry-run"]).await?;
+        let slowdown = plan["cost"]["slowdown_percent"].as_f64().context("no estimate")?;
+        predicted.push(100.0 - slowdown);
+        let during_mib_s = protected(cluster, socket, load::speed_mib_s(serial)).await?;
+        let after_mib_s = load::speed_mib_s(serial).await?;
+        during.push(100.0 * during_mib_s / before_mib_s.midpoint(after_mib_s));
+        after.push(100.0 * after_mib_s / before_mib_s);
+        before_mib_s = after_mib_s;
+    }
+    let details = json!({ "turns": during, "unprotected_mib_s": before_mib_s });
+    let (during, predicted) = (median(during), median(predicted));
+    report.add("guest_speed_percent", during, AtLeast(90.0), details);
+    let details = json!({ "predicted_percent": predicted });
+    report.add("dry_run_error_points", (predicted - during).abs(), AtMost(10.0), details);
+    report.add("guest_speed_after_unprotect_percent", median(after), AtLeast(98.0), json!({}));
+    Ok(())
+}
+
+/// Runs `measure` while the VM has a standby, and then removes that.
+async fn protected<T>(
+    cluster: &Cluster,
+    socket: &Path,
+    measure: impl Future<Output = Result<T>>,
+) -> Result<T> {
+    let vm_id = protect(cluster, VM).await?.vm_id;
+    let generation = load::ready_standby(socket).await?.generation;
+    let measured = measure.await?;
+    ensure!(load::ready_standby(socket).await?.generation == generation, "the standby was lost");
     cluster.bell().text(&["vm", "unprotect", VM]).await?;
     wait_for("the protection to end", ANSWER_TIME, async || {
         let has_ended = vmm::status(socket)
@@ -125,7 +163,5 @@ async fn cost(
         Ok((has_ended && cluster.incarnations(&vm_id).len() == 1).then_some(()))
     })
     .await?;
-    let after = percent(load::speed_mib_s(serial).await?);
-    report.add("guest_speed_after_unprotect_percent", after, AtLeast(98.0), json!({}));
-    Ok(())
+    Ok(measured)
 }

@@ -2,7 +2,9 @@
 
 use anyhow::{Context, Result};
 use bellwether_cluster_tests::Cluster;
-use bellwether_cluster_tests::measure::{cpu_time_s, median, process_time_s};
+use bellwether_cluster_tests::measure::{
+    cpu_time_s, median, process_time_s, time_without_children_s,
+};
 use bellwether_cluster_tests::report::{Goal, Report};
 use serde_json::json;
 
@@ -17,10 +19,10 @@ pub async fn measure(cluster: &Cluster, vm: &str, args: &Args, report: &mut Repo
     let (mut ours, mut plain) = (Vec::new(), Vec::new());
     cluster.bell().text(&["vm", "pause", vm]).await?;
     for _ in 0..args.turns.get() {
-        let before = hosts_time_s(cluster);
+        let before = vmms_time_s(cluster);
         migrate(cluster, vm, "network").await?;
         one_vmm_left(cluster).await?;
-        ours.push((hosts_time_s(cluster) - before) / gib);
+        ours.push((vmms_time_s(cluster) - before) / gib);
 
         let before = own_time_s()?;
         source.copy()?;
@@ -33,11 +35,13 @@ pub async fn measure(cluster: &Cluster, vm: &str, args: &Args, report: &mut Repo
     Ok(())
 }
 
-/// The CPU time of the VMMs and their agents. An agent inherits the time of a VMM that has exited, so the two cannot be
-/// told apart.
-fn hosts_time_s(cluster: &Cluster) -> f64 {
+/// The CPU time of the agents' children: the VMMs and their jailers, including those that have exited.
+fn vmms_time_s(cluster: &Cluster) -> f64 {
     let controllers = cluster.nodes().iter().filter_map(|node| node.controller_pid());
-    cpu_time_s(cluster.root()) - controllers.filter_map(process_time_s).sum::<f64>()
+    let controllers_s: f64 = controllers.filter_map(process_time_s).sum();
+    let agents = cluster.nodes().iter().filter_map(|node| node.agent_pid());
+    let agents_s: f64 = agents.filter_map(time_without_children_s).sum();
+    cpu_time_s(cluster.root()) - controllers_s - agents_s
 }
 
 fn own_time_s() -> Result<f64> {

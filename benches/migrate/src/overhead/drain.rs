@@ -3,10 +3,10 @@
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
-use bellwether_cluster_tests::Cluster;
 use bellwether_cluster_tests::measure::median;
 use bellwether_cluster_tests::migration::nothing_left;
 use bellwether_cluster_tests::report::{Goal, Report};
+use bellwether_cluster_tests::{Cluster, Watch};
 use serde_json::json;
 
 use super::{Args, migrate, start_filled, verify};
@@ -22,10 +22,11 @@ pub async fn measure(
     report: &mut Report,
 ) -> Result<()> {
     let (bell, full) = (cluster.bell(), cluster.home_of(large).await?);
-    let mut watches = Vec::new();
+    let mut ids = Vec::new();
     for number in 1..=VMS {
         let name = format!("small-{number}");
-        watches.push(start_filled(cluster, &name, args.size / VMS).await?);
+        // Watching so many guests during the migrations would take a fifth of a CPU.
+        ids.push(start_filled(cluster, &name, args.size / VMS).await?.vm_id().to_owned());
         if cluster.home_of(&name).await? == full {
             migrate(cluster, &name, "network").await?;
         }
@@ -51,8 +52,8 @@ pub async fn measure(
         let name = format!("drain_against_one_migration_via_{via}");
         report.add(&name, drain_s / migration_s, Goal::AtMost(1.3), details);
     }
-    for watch in &watches {
-        verify(cluster, watch).await?;
+    for id in &ids {
+        verify(cluster, &Watch::start(cluster.runtime_dirs(), id)).await?;
     }
     Ok(())
 }

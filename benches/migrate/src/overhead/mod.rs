@@ -14,6 +14,7 @@ use bellwether_cluster_tests::report::Report;
 use bellwether_cluster_tests::{Cluster, Options, Watch};
 use serde_json::json;
 
+use crate::compare::streams;
 use crate::task::MIGRATION_TIMEOUT;
 use crate::workload::{FILL_TIME, VERIFY_AT_LAST_MIB_S, set_rate};
 
@@ -32,7 +33,7 @@ pub struct Args {
     #[arg(long, value_name = "N", default_value = "5")]
     turns: NonZero<usize>,
     /// Measure only these rows
-    #[arg(long, value_name = "ROW,..", value_delimiter = ',', default_value = "cpu,drain")]
+    #[arg(long, value_name = "ROW,..", value_delimiter = ',', default_value = "cpu,drain,streams")]
     only: Vec<Row>,
 }
 
@@ -40,23 +41,30 @@ pub struct Args {
 enum Row {
     Cpu,
     Drain,
+    Streams,
 }
 
 pub async fn run(args: &Args) -> Result<()> {
     let load = load_average()?;
-    let options = Options { memory_mib: 2 * args.size, ..Options::patient(2) };
-    let cluster = Cluster::start(options).await?;
     let mut report = Report::default();
-    let large = start_filled(&cluster, "large", args.size).await?;
-    if args.only.contains(&Row::Cpu) {
-        cpu::measure(&cluster, "large", args, &mut report).await?;
+    let mut is_emulated = false;
+    if args.only.contains(&Row::Cpu) || args.only.contains(&Row::Drain) {
+        let cluster = start_cluster(args).await?;
+        is_emulated = cluster.is_emulated();
+        measure_idle_guests(&cluster, args, &mut report).await?;
+        cluster.finish()?;
     }
-    if args.only.contains(&Row::Drain) {
-        drain::measure(&cluster, "large", args, &mut report).await?;
+    if args.only.contains(&Row::Streams) {
+        let mut series = streams::Series::default();
+        // The nodes swap roles, because only one of them has the leader.
+        for single_node in [1, 2] {
+            let mut cluster = start_cluster(args).await?;
+            is_emulated = cluster.is_emulated();
+            series.measure(&mut cluster, single_node, args.size, args.turns.get()).await?;
+            cluster.finish()?;
+        }
+        series.add_to(&mut report);
     }
-    verify(&cluster, &large).await?;
-    let is_emulated = cluster.is_emulated();
-    cluster.finish()?;
     if args.json {
         let result = json!({
             "size_mib": args.size,
@@ -69,6 +77,21 @@ pub async fn run(args: &Args) -> Result<()> {
         println!("{result}");
     }
     Ok(())
+}
+
+async fn start_cluster(args: &Args) -> Result<Cluster> {
+    Cluster::start(Options { memory_mib: 2 * args.size, ..Options::patient(2) }).await
+}
+
+async fn measure_idle_guests(cluster: &Cluster, args: &Args, report: &mut Report) -> Result<()> {
+    let large = start_filled(cluster, "large", args.size).await?;
+    if args.only.contains(&Row::Cpu) {
+        cpu::measure(cluster, "large", args, report).await?;
+    }
+    if args.only.contains(&Row::Drain) {
+        drain::measure(cluster, "large", args, report).await?;
+    }
+    verify(cluster, &large).await
 }
 
 async fn start_filled(cluster: &Cluster, name: &str, memory_mib: u64) -> Result<Watch> {
