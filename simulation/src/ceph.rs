@@ -133,17 +133,14 @@ fn choose_silent(world: &World) -> Option<NodeId> {
     Some(NodeId(rng.within(1, 3)))
 }
 
-/// An online node that only misses a round must still be able to get VMs.
+/// The health must remember the mount of an online node that only misses a round, because placement depends on it.
 fn check_mount_kept(world: &World, state: &State, id: NodeId, new: &Health) {
     let (Some(ceph), Some(node)) = (&state.ceph, state.nodes.get(&id)) else { return };
     let Some(boot) = node.boot_id else { return };
     let has_mount =
         |it: &Health| it.mounted.contains(&(id, boot)) || it.silent.contains(&(id, boot));
     if node.is_online() && has_mount(&ceph.health) && !has_mount(new) {
-        world
-            .oracle
-            .borrow_mut()
-            .fail(format!("placement: n{id} loses its mount in a missed round"));
+        world.oracle.borrow_mut().fail(format!("ceph: n{id} loses its mount in a missed round"));
     }
 }
 

@@ -10,13 +10,13 @@ use crate::command::{Profile, forwarded};
 /// The row `cpu` compares the CPU time of both VMMs for a paused guest with that of a program that only encrypts as
 /// much memory, sends it and decrypts it. The row `drain` compares the drain of a node that has 20 VMs with one
 /// migration of their total memory. Their guests are idle, so they need no /dev/kvm. The row `streams` compares a busy
-/// guest's downtime and longest silence with the default number of streams and with one.
+/// guest's downtime and longest silence with the default number of streams and with one; it needs /dev/kvm.
 #[derive(clap::Args)]
 pub struct Args {
     /// Print the result as one JSON object on standard output
     #[arg(long)]
     json: bool,
-    /// Measure only these rows: cpu, drain, streams
+    /// Measure only these rows: cpu, drain, streams [default: cpu,drain]
     #[arg(long, value_name = "ROW,..")]
     only: Option<String>,
     /// The memory that is migrated in each turn, at least 640; the machine needs four times as much [default: 1280]

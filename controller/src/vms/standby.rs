@@ -91,7 +91,6 @@ async fn plan_standby(
     let vm = find_vm(controller, &requester.scope, &request.vm)?;
     let state = controller.state_to_keep();
     let condition = state.standby_condition(&controller.observed(), &vm);
-    let mut in_use_bytes = vm.spec.memory_mib << 20;
     let (choice, rate) = match condition {
         // The primary measures its link all the time, and refuses a sample.
         Condition::Ready(node, report) => (
@@ -100,11 +99,7 @@ async fn plan_standby(
         ),
         _ => {
             let choice = standby::choose(&state, &vm).map(|it| (it.node, it.to_string()));
-            let sampled = sample(controller, &vm).await;
-            if let Some(bytes) = sampled.as_ref().and_then(|it| it.in_use_bytes) {
-                in_use_bytes = bytes;
-            }
-            (choice, sampled.map(|it| it.bytes_per_s))
+            (choice, sample(controller, &vm).await.map(|it| it.bytes_per_s))
         }
     };
     let (node, why) = match choice {
@@ -113,7 +108,7 @@ async fn plan_standby(
     };
     let cost = rate.map(|bytes_per_s| {
         let standby::Cost { link_bytes_per_s, latency_us, slowdown_percent } =
-            standby::estimate(bytes_per_s, in_use_bytes);
+            standby::estimate(bytes_per_s);
         v1::StandbyCost { bytes_per_s, link_bytes_per_s, latency_us, slowdown_percent }
     });
     Ok(v1::StandbyPlan {

@@ -177,7 +177,7 @@ impl<S: BatchSink + Send> BatchSender<S> {
             let Some((index, this)) = free.lock().next() else {
                 return Ok(());
             };
-            // The first round is long, so its further streams offer their CPUs to the guests. Between two parts they
+            // The first round is long, so its further streams yield the CPU to the vCPUs. Between two parts they
             // hold no work, so waiting there delays no page.
             let gives_way = is_first && index > 0;
             while !copier.stop.is_set()

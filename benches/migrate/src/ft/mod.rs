@@ -73,8 +73,8 @@ pub async fn run(args: &Args) -> Result<()> {
     serial.set_rate("verify_mib_s", 0).await?;
     serial.set_rate("dirty_mib_s", DIRTY_MIB_S).await?;
     if args.only.contains(&Rows::Cost) {
-        cost(&cluster, &serial, &socket, &mut report).await?;
         speed(&cluster, &serial, &socket, args.turns.get(), &mut report).await?;
+        cost(&cluster, &serial, &socket, &mut report).await?;
     }
     for (mib_s, colo_ms) in PAUSE_RATES_MIB_S.into_iter().zip(colo) {
         protect(&cluster, VM).await?;
@@ -115,7 +115,7 @@ async fn cost(
 }
 
 /// Measures the guest's speed with a standby. The machine's own speed drifts, so each turn is compared with the mean of
-/// the speeds before and after it.
+/// the speeds before and after it. The VM must not have had a standby yet, or a lasting loss would not show.
 async fn speed(
     cluster: &Cluster,
     serial: &Serial,
@@ -124,7 +124,8 @@ async fn speed(
     report: &mut Report,
 ) -> Result<()> {
     let (mut during, mut after, mut predicted) = (Vec::new(), Vec::new(), Vec::new());
-    let mut before_mib_s = load::speed_mib_s(serial).await?;
+    let first_mib_s = load::speed_mib_s(serial).await?;
+    let mut before_mib_s = first_mib_s;
     for _ in 0..turns {
         let plan = cluster.bell().json(&["vm", "protect", VM, "--dry-run"]).await?;
         let slowdown = plan["cost"]["slowdown_percent"].as_f64().context("no estimate")?;
@@ -132,7 +133,7 @@ async fn speed(
         let during_mib_s = protected(cluster, socket, load::speed_mib_s(serial)).await?;
         let after_mib_s = load::speed_mib_s(serial).await?;
         during.push(100.0 * during_mib_s / before_mib_s.midpoint(after_mib_s));
-        after.push(100.0 * after_mib_s / before_mib_s);
+        after.push(100.0 * after_mib_s / first_mib_s);
         before_mib_s = after_mib_s;
     }
     let details = json!({ "turns": during, "unprotected_mib_s": before_mib_s });
@@ -144,7 +145,7 @@ async fn speed(
     Ok(())
 }
 
-/// Runs `measure` while the VM has a standby, and then removes that.
+/// Runs `measure` while the VM has a standby, and then removes the standby.
 async fn protected<T>(
     cluster: &Cluster,
     socket: &Path,

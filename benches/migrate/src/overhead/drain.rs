@@ -25,7 +25,8 @@ pub async fn measure(
     let mut ids = Vec::new();
     for number in 1..=VMS {
         let name = format!("small-{number}");
-        // Watching so many guests during the migrations would take a fifth of a CPU.
+        // Watching so many guests during the migrations would take a fifth of a CPU. So only their memory is
+        // checked, at the end.
         ids.push(start_filled(cluster, &name, args.size / VMS).await?.vm_id().to_owned());
         if cluster.home_of(&name).await? == full {
             migrate(cluster, &name, "network").await?;

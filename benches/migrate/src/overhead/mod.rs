@@ -32,8 +32,8 @@ pub struct Args {
     /// How often each side of a ratio is measured
     #[arg(long, value_name = "N", default_value = "5")]
     turns: NonZero<usize>,
-    /// Measure only these rows
-    #[arg(long, value_name = "ROW,..", value_delimiter = ',', default_value = "cpu,drain,streams")]
+    /// Measure only these rows; `streams` needs KVM
+    #[arg(long, value_name = "ROW,..", value_delimiter = ',', default_value = "cpu,drain")]
     only: Vec<Row>,
 }
 

@@ -192,9 +192,8 @@ pub struct Cost {
     pub slowdown_percent: u32,
 }
 
-/// Estimates the cost for a guest with this dirty rate, which uses `in_use_bytes` of memory. The constants are
-/// assumptions, not measurements of the cluster.
-pub fn estimate(bytes_per_s: u64, in_use_bytes: u64) -> Cost {
+/// Estimates the cost for a guest with this dirty rate. The constants are assumptions, not measurements of the cluster.
+pub fn estimate(bytes_per_s: u64) -> Cost {
     /// The rate of one encrypted stream, on a link of 10 Gbit/s.
     const LINK_BYTES_PER_S: u64 = 600 << 20;
     /// The guest's first write to a page after a sync faults, and the page is copied while the guest is stopped.
@@ -203,16 +202,12 @@ pub fn estimate(bytes_per_s: u64, in_use_bytes: u64) -> Cost {
     const LATENCY_US_MIN: u64 = 3_000;
     /// Output after a quiet time waits for the memory that has changed in this long.
     const INTERVAL_US: u64 = 50_000;
-    /// KVM logs changes only in small pages. This is what a guest loses to them if memory bounds its speed, as in
-    /// `cargo xtask bench ft`.
+    /// KVM logs changes only in small pages. This is what a guest loses to them if memory access limits its speed, as
+    /// in `cargo xtask bench ft`.
     const SMALL_PAGES_PERCENT: u64 = 20;
-    /// A guest that uses no more than this hardly notices small pages.
-    const SMALL_GUEST_BYTES: u64 = 64 << 20;
     let lost_ns = (bytes_per_s >> 12).saturating_mul(NS_PER_PAGE);
-    let mut speed_percent = 100_u64.saturating_sub(lost_ns / 10_000_000);
-    if in_use_bytes > SMALL_GUEST_BYTES {
-        speed_percent -= speed_percent * SMALL_PAGES_PERCENT / 100;
-    }
+    let running_percent = 100_u64.saturating_sub(lost_ns / 10_000_000);
+    let speed_percent = running_percent - running_percent * SMALL_PAGES_PERCENT / 100;
     let latency_us = if bytes_per_s < LINK_BYTES_PER_S {
         Some(LATENCY_US_MIN + INTERVAL_US * bytes_per_s / LINK_BYTES_PER_S)
     } else {
@@ -221,7 +216,7 @@ pub fn estimate(bytes_per_s: u64, in_use_bytes: u64) -> Cost {
     Cost {
         link_bytes_per_s: LINK_BYTES_PER_S,
         latency_us,
-        slowdown_percent: u32::try_from(100 - speed_percent).unwrap_or(u32::MAX).clamp(1, 99),
+        slowdown_percent: u32::try_from(100 - speed_percent).unwrap_or(u32::MAX).min(99),
     }
 }
 
@@ -230,10 +225,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_slowdown_includes_small_pages_unless_the_guest_is_small() {
-        let percent = |mib_s: u64, mib: u64| estimate(mib_s << 20, mib << 20).slowdown_percent;
-        assert_eq!([percent(0, 16), percent(16, 16)], [1, 4]);
-        assert_eq!([percent(0, 1024), percent(16, 1024)], [20, 23]);
-        assert_eq!(percent(10_000, 1024), 99);
+    fn the_slowdown_includes_small_pages() {
+        let percent = |mib_s: u64| estimate(mib_s << 20).slowdown_percent;
+        assert_eq!([0, 16, 10_000].map(percent), [20, 23, 99]);
     }
 }

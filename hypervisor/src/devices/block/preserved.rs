@@ -5,7 +5,7 @@
 //! the block has been read. A reader does not hold the lock while it reads, so a slow one does not delay the guest. If a
 //! copy fails or the scratch space is used up, the point fails and the guest keeps running.
 //!
-//! The guest's write waits only until the old data is in memory. That goes to the scratch file while the write is in
+//! The guest's write is submitted once the old data is in memory. That goes to the scratch file while the write is in
 //! flight, or else before anything uses the file or the buffer.
 
 use std::fs::File;
@@ -116,7 +116,10 @@ impl Preserved {
 
     /// Does the part of [`Self::save`] that the change need not wait for. Call it once the change is submitted.
     pub fn finish_saving(&self) {
-        self.write_buffer(&mut self.blocks.lock());
+        // Another queue may be copying. It empties the buffer too, and this queue's reads must not wait for it.
+        if let Some(mut blocks) = self.blocks.try_lock() {
+            self.write_buffer(&mut blocks);
+        }
     }
 
     fn write_buffer(&self, blocks: &mut Blocks) {

@@ -3,7 +3,7 @@
 use std::io::{self, Read};
 use std::net::{TcpListener, TcpStream};
 use std::num::NonZeroU64;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::sync::{Arc, Weak};
 use std::thread::{self, JoinHandle};
@@ -76,6 +76,7 @@ impl Incoming {
             regions: regions(ram),
             batches: BatchReceiver::new(Arc::clone(ram))?,
             bytes: Arc::clone(&bytes),
+            is_first_round: AtomicBool::new(true),
         };
         let ((result_sender, result), signal) = (sync_channel(1), Arc::clone(&stop));
         let work = move || {
@@ -209,6 +210,7 @@ struct Session {
     regions: Vec<(u64, u64)>,
     batches: BatchReceiver,
     bytes: Arc<AtomicU64>,
+    is_first_round: AtomicBool,
 }
 
 impl Session {
@@ -241,20 +243,20 @@ impl Session {
         }
     }
 
-    /// Returns the first message that is not part of a round. With `gives_way`, it offers its CPU to the host's guests
-    /// after each batch of the first round. Later rounds are short, and the last one is downtime.
-    fn receive_rounds(&self, link: &mut Link, mut gives_way: bool) -> Result<Message, BatchError> {
+    /// Returns the first message that is not part of a round. With `gives_way`, it yields the CPU after each batch of
+    /// the first round. Later rounds are short, and the last one is downtime.
+    fn receive_rounds(&self, link: &mut Link, gives_way: bool) -> Result<Message, BatchError> {
         loop {
             match link.next()? {
                 Frame::Batch => {
                     // Count at least one byte, so that a batch with only all-zero pages also counts as progress.
                     self.bytes.fetch_add(self.batches.receive(link)?.max(1), Ordering::Relaxed);
-                    if gives_way {
+                    if gives_way && self.is_first_round.load(Ordering::Relaxed) {
                         thread::yield_now();
                     }
                 }
                 Frame::Message(Message::Mark) => {
-                    gives_way = false;
+                    self.is_first_round.store(false, Ordering::Relaxed);
                     link.send(&Message::Done)?;
                 }
                 Frame::Message(other) => return Ok(other),
