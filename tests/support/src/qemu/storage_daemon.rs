@@ -100,17 +100,18 @@ impl StorageDaemon {
         self.wait_until_ready();
     }
 
+    /// It retries, because QEMU can close a connection that closely follows the previous one.
     fn connect(&self) -> Qmp {
-        Qmp::connect(&self.qmp.with_added_extension("test")).unwrap()
+        let (pause, timeout) = (Duration::from_millis(2), Duration::from_secs(30));
+        let socket = self.qmp.with_added_extension("test");
+        retry_every(pause, "qemu-storage-daemon answers", timeout, || {
+            Ok(Some(Qmp::connect(&socket)?))
+        })
+        .unwrap()
     }
 
     fn wait_until_ready(&self) {
-        let (pause, timeout) = (Duration::from_millis(2), Duration::from_secs(30));
-        let socket = self.qmp.with_added_extension("test");
-        retry_every(pause, "qemu-storage-daemon starts", timeout, || {
-            Ok(Some(Qmp::connect(&socket)?))
-        })
-        .unwrap();
+        drop(self.connect());
     }
 }
 
