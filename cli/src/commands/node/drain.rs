@@ -19,10 +19,6 @@ use crate::watch::{across_outage, before};
 
 /// The interval between polls of the node.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The interval once few VMs are left, so that a script can go on as soon as the node is empty. The tasks are still
-/// read only once in [`POLL_INTERVAL`].
-const LAST_POLL_INTERVAL: Duration = Duration::from_millis(100);
-const LAST_VMS: usize = 4;
 
 /// Shows the drain's progress until the node is empty.
 pub async fn wait(
@@ -54,7 +50,6 @@ async fn watch(
     progress: &mut Progress,
     tasks: &mut BTreeSet<u64>,
 ) -> Result<v1::Node, Failure> {
-    let mut next_shown = Instant::now();
     loop {
         tasks.extend(&reply.tasks);
         let node = reply.node.unwrap_or_default();
@@ -63,14 +58,10 @@ async fn watch(
             "online" => return Err(cancelled(&node.name)),
             _ => {}
         }
-        if Instant::now() >= next_shown {
-            next_shown = Instant::now() + POLL_INTERVAL;
-            let under_way_mib = under_way_mib(cluster, &node, &reply.tasks).await;
-            let so_far = drain.so_far(&node, under_way_mib, drain.begun.elapsed());
-            progress.show_text(&line(&node, &so_far));
-        }
-        let is_ending = !reply.tasks.is_empty() && node.vms.len() <= LAST_VMS;
-        sleep(if is_ending { LAST_POLL_INTERVAL } else { POLL_INTERVAL }).await;
+        let under_way_mib = under_way_mib(cluster, &node, &reply.tasks).await;
+        let so_far = drain.so_far(&node, under_way_mib, drain.begun.elapsed());
+        progress.show_text(&line(&node, &so_far));
+        sleep(POLL_INTERVAL).await;
         reply = poll_node(cluster, &node.name, stopped_waiting).await?;
     }
 }
