@@ -43,7 +43,7 @@ impl Load {
 
 /// How fast the guest checks its memory, with all the CPU time that it gets.
 ///
-/// The measurement begins after a whole pass. KVM maps each page anew once dirty logging is turned on or off. With
+/// The measurement begins after a whole pass. KVM maps each page again once dirty logging is turned on or off. With
 /// shadow paging that also marks the page as dirty, so the first pass sends all of them to the standby again.
 pub async fn speed_mib_s(serial: &Serial) -> Result<f64> {
     serial.set_rate("verify_mib_s", UNLIMITED_MIB_S).await?;
