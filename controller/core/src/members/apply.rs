@@ -372,6 +372,7 @@ impl State {
         }
         node.liveness = Liveness::Unknown { since: at };
         let name = node.name.clone();
+        self.forget_ceph_mount(id);
         self.lose_node(at, id, Loss { cause: IncidentCause::Unreachable, last_contact });
         if self.is_being_maintained(id) {
             let text = format!("{name} is down for maintenance");

@@ -8,7 +8,7 @@ use bellwether_types::{MemberRole, NodeId};
 use super::model::Model;
 use crate::access::auth::Secret;
 use crate::command::Change;
-use crate::fencing::eviction::{CephReport, Evictions};
+use crate::fencing::eviction::{CephChange, CephClient, CephReport, Evictions};
 use crate::storage::ceph::health::Watch;
 use crate::storage::ceph::keys::{self, KeyChanges};
 use crate::storage::ceph::plan::Order;
@@ -303,6 +303,46 @@ fn a_lost_host_counts_before_the_next_round() {
     );
     assert!(it.model.state.ceph_warning("default").is_some());
     assert!(refusal(&it).contains("is not online"));
+}
+
+#[test]
+fn a_host_that_is_back_before_the_next_round_does_not_count_yet() {
+    let mut it = Cluster::with(3);
+    it.model.state.version = version::PLACEMENT_AWAITS_CEPH;
+    let (node, boot_id) = (NODES[2], it.model.state.nodes[&NODES[2]].boot_id.unwrap());
+    it.model.apply(Change::NodeUnknown { node, boot_id, last_contact: None });
+    it.model.apply(Change::NodeOnline { node, boot_id });
+    assert!(it.model.state.nodes[&node].is_online());
+    assert!(!it.health().tolerates_host_loss());
+    assert!(it.model.state.check_ceph_drain(NODES[0]).is_err());
+    it.rounds(1);
+    assert!(it.health().tolerates_host_loss());
+}
+
+#[test]
+fn an_evicted_host_counts_only_after_the_next_round() {
+    let mut it = Cluster::with(3);
+    it.model.state.version = version::PLACEMENT_AWAITS_CEPH;
+    let (node, boot_id) = (NODES[2], it.model.state.nodes[&NODES[2]].boot_id.unwrap());
+    let client = CephClient { node, boot_id, fsid: "f".into(), id: 7 };
+    it.model.apply(Change::Ceph(CephChange::Mounted(client.clone())));
+    it.model.apply(Change::Ceph(CephChange::Evicted(client)));
+    assert!(!it.health().tolerates_host_loss());
+    it.rounds(1);
+    assert!(it.health().tolerates_host_loss());
+}
+
+#[test]
+fn a_missing_mount_counts_while_the_maps_settle() {
+    let mut it = Cluster::with(3);
+    it.model.state.version = version::PLACEMENT_AWAITS_CEPH;
+    it.seen.osds[0].up_from += 1;
+    it.silent = [NODES[2]].into();
+    it.rounds(1);
+    assert!(!it.health().tolerates_host_loss());
+    it.silent.clear();
+    it.rounds(1);
+    assert!(it.health().tolerates_host_loss());
 }
 
 #[test]

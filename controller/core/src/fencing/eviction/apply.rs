@@ -44,7 +44,8 @@ impl State {
         if let Some(node) = self.nodes.get(&client.node) {
             let name = node.name.clone();
             let id = client.id;
-            let (level, why) = if node.boot_id != Some(client.boot_id) {
+            let has_rebooted = node.boot_id != Some(client.boot_id);
+            let (level, why) = if has_rebooted {
                 (Level::Info, "has rebooted")
             } else if node.is_online() && self.version >= version::MANAGED_CEPH {
                 (Level::Warn, "is online, but wrote nothing to the storage")
@@ -53,6 +54,9 @@ impl State {
             };
             let text = format!("{name} {why}: its Ceph client {id} was evicted and blocklisted");
             self.event(at, level, EventSubject::node(&name), text);
+            if !has_rebooted {
+                self.forget_ceph_mount(client.node);
+            }
         }
         true
     }

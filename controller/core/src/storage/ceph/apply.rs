@@ -1,10 +1,13 @@
 //! Applies the commands for managed Ceph.
 
+use bellwether_types::NodeId;
+
 use super::health::ROUTINE;
 use super::{CephCondition, Health, ManagedCeph, ManagedChange};
 use crate::apply::EventSubject;
 use crate::command::Outcome;
 use crate::state::{Level, State};
+use crate::version;
 
 impl State {
     pub(crate) fn change_managed_ceph(&mut self, at: u64, change: ManagedChange) -> Outcome {
@@ -45,6 +48,17 @@ impl State {
             }
         };
         if is_changed { Outcome::Done } else { Outcome::Unchanged }
+    }
+
+    /// Makes a node that was unreachable or evicted report its mount again. It may be back before the leader's next
+    /// round, and the last round's health would then count it.
+    pub(crate) fn forget_ceph_mount(&mut self, node: NodeId) {
+        if self.version >= version::PLACEMENT_AWAITS_CEPH
+            && let Some(ceph) = &mut self.ceph
+        {
+            ceph.health.mounted.retain(|it| it.0 != node);
+            ceph.health.silent.retain(|it| it.0 != node);
+        }
     }
 }
 

@@ -111,7 +111,11 @@ impl Watch {
         if health.condition == CephCondition::Healthy && !is_settled {
             let old = ceph.health.clone();
             health = if old.condition == CephCondition::Healthy {
+                // A new mount counts once the maps have settled, and a lost one at once.
+                let was_mounted = |it: &_| old.mounted.contains(it) || old.silent.contains(it);
                 Health {
+                    mounted: health.mounted.into_iter().filter(was_mounted).collect(),
+                    silent: health.silent,
                     serving: &old.serving | &health.serving,
                     copies: old.copies.min(health.copies),
                     needed: &old.needed | &health.needed,
