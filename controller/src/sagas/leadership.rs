@@ -7,13 +7,14 @@ use std::time::Duration;
 use bellwether_controller_steps::Leader;
 use bellwether_core::command::Change;
 use bellwether_core::reconcile::Stray;
-use bellwether_core::{Observed, State, Task, Timing};
+use bellwether_core::{Observed, State, Task, TaskKind, Timing};
 use bellwether_failpoint as failpoint;
 use bellwether_proto::v1;
 use bellwether_raft::ProposeError;
 use bellwether_types::TaskId;
 use futures::{StreamExt, TryStreamExt, stream};
 
+use super::admission::Admission;
 use super::commands::Commands;
 use crate::base::agents::address;
 use crate::base::agents::{SHORT, storage, within};
@@ -91,6 +92,14 @@ impl Leader for Leadership {
 
     async fn propose(&self, change: Change) -> Result<(), ProposeError> {
         self.controller.propose(change).await.map(drop)
+    }
+
+    async fn admit_step(&self, kind: TaskKind) {
+        self.controller.part::<Admission>().admit_step(kind).await;
+    }
+
+    async fn propose_step(&self, kind: TaskKind, change: Change) -> Result<(), ProposeError> {
+        self.controller.part::<Admission>().commit(kind, self.propose(change)).await
     }
 
     async fn all(

@@ -46,7 +46,11 @@ impl<'a, L: Leader> Executor<'a, L> {
 
     /// Works until the task has ended.
     pub async fn run(mut self) {
+        let Some(kind) = self.leader.state().tasks.get(&self.id).map(|task| task.kind) else {
+            return;
+        };
         loop {
+            self.leader.admit_step(kind).await;
             // Subscribe before reading the state, so that no change is missed.
             let changed = self.leader.next_change();
             let Some((task, action)) = self.next() else { return };
@@ -258,7 +262,7 @@ async fn advance(leader: &impl Leader, task: &Task, event: StepEvent) {
     let leaves_pre_copy = matches!(event, StepEvent::Failed { .. })
         && matches!(task.step, Step::PreCopy(None) | Step::Seal(None) | Step::Checkpoint);
     let change = Change::Advance { task: task.id, step_no: task.step_no, event };
-    if let Err(error) = leader.propose(change).await {
+    if let Err(error) = leader.propose_step(task.kind, change).await {
         tracing::warn!(task = task.id.0, %error, "cannot commit the step");
         leader.sleep(RETRY_DELAY).await;
     } else if leaves_pre_copy {

@@ -9,7 +9,8 @@
 //!
 //! A quorum must confirm the receiver's leadership *after the message arrived*. Only then may a lease be granted, and
 //! only then does a report count. The report is recorded before the node is committed as online, so that the planner
-//! never sees an online node without a report.
+//! never sees an online node without a report. A renewal that is not confirmed yet only shows that its node is not
+//! silent.
 //!
 //! This module does no I/O: the caller calls [`Contact::next`], does what it returns, and calls it again. The caller
 //! keeps the [`Contact`] until it has answered the message. If the leader dies midway, the agent retries with the next
@@ -106,7 +107,10 @@ impl Contact {
     /// Returns the next action. `now` is the leader's clock in milliseconds.
     pub fn next(&mut self, state: &State, observed: &mut Observed, now: u64) -> Next {
         match self.stage {
-            Stage::Unconfirmed => Next::Confirm,
+            Stage::Unconfirmed => {
+                self.note_arrival(state, observed, now);
+                Next::Confirm
+            }
             Stage::Confirmed { term } if !self.counts(state) => Next::Unregistered { term },
             Stage::Confirmed { term } => match self.unnamed(state) {
                 Some(boot_id) => Next::Known { boot_id },
@@ -138,6 +142,15 @@ impl Contact {
                 }
             }
             Stage::Settled { term } => Next::Done { term, grants: self.grants(state) },
+        }
+    }
+
+    fn note_arrival(&self, state: &State, observed: &mut Observed, now: u64) {
+        if let Message::Renew { node, boot_id } = self.message
+            && self.counts(state)
+            && !observed.has_newer(node, boot_id, self.nonce)
+        {
+            observed.arrivals.insert(node, now);
         }
     }
 
@@ -243,6 +256,22 @@ mod tests {
             contact.next(&model.state, &mut model.observed, 5),
             Next::Done { term: 4, grants: vec![] }
         );
+    }
+
+    #[test]
+    fn a_node_whose_renewal_is_not_confirmed_yet_is_not_suspected() {
+        let mut model = Model::new(1);
+        let (boot, timing) = (model.hosts[&NODE].boot, crate::config::Timing::default());
+        let is_silent = |model: &Model, now| {
+            reconcile::is_silent(&model.state, &model.observed, &timing, 0, now, NODE)
+        };
+        let late = model.now + timing.suspect_after_ms + 1;
+        let other = BootId::from_uuid(uuid::Uuid::from_u128(99));
+        Contact::renewal(NODE, other, late, vec![]).next(&model.state, &mut model.observed, late);
+        assert!(is_silent(&model, late), "another boot has kept the node online");
+        Contact::renewal(NODE, boot, late, vec![]).next(&model.state, &mut model.observed, late);
+        assert!(!is_silent(&model, late));
+        assert!(is_silent(&model, late + timing.suspect_after_ms + 1));
     }
 
     #[test]

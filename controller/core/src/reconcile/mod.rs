@@ -143,7 +143,8 @@ fn silence(
         Some(granted_at) if is_lost => granted_at,
         _ => leading_since,
     };
-    let last_seen = observed.silent_since(node.id, earliest);
+    let arrived_at = observed.arrivals.get(&node.id).copied().unwrap_or(0);
+    let last_seen = observed.silent_since(node.id, earliest).max(arrived_at);
     let silent = now.saturating_sub(last_seen) > timing.suspect_after_ms;
     if !silent {
         return None;
