@@ -88,8 +88,9 @@ async fn a_disk_boots_and_its_loader_is_migrated() -> Result<()> {
     let bell = cluster.bell();
     bell.text(&["vm", "create", "loader", "--memory", "64M", "--disk", &disk, "--start"]).await?;
     let console = ["vm", "console", "loader", "--for", "60s", "--until"];
-    let seen = bell.text(&[&console[..], &["sector 3 of"]].concat()).await?;
-    ensure!(seen.contains("sector 1 of"), "the console shows: {seen}");
+    let booted = bell.run(&[&console[..], &["sector 3 of"]].concat()).await?;
+    let (seen, error) = (booted.out, booted.err);
+    ensure!(booted.code == 0 && seen.contains("sector 1 of"), "{error}; the console shows: {seen}");
     bell.text(&["vm", "migrate", "loader"]).await?;
     let seen = bell.text(&[&console[..], &[" of the disk"]].concat()).await?;
     ensure!(!seen.contains("BIOS") && !seen.contains("sector 1 of"), "it booted again: {seen}");
