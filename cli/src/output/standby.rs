@@ -44,7 +44,7 @@ pub fn plan(plan: &v1::StandbyPlan) -> String {
     match cost.latency_us {
         Some(us) => sheet
             .add("Added latency", format!("about {}", duration_us(us)))
-            .add("Slowdown", format!("up to about {} %", cost.slowdown_percent)),
+            .add("Slowdown", format!("about {} %", cost.slowdown_percent)),
         None => sheet
             .add("Warning", "the guest would outrun the link, so fault tolerance does not suit it"),
     };

@@ -125,10 +125,10 @@ async fn speed(
 ) -> Result<()> {
     let (mut during, mut after, mut predicted) = (Vec::new(), Vec::new(), Vec::new());
     let first_mib_s = load::speed_mib_s(serial).await?;
-    let mut before_mib_s = first_mib_s;
+    let (mut before_mib_s, mut estimate) = (first_mib_s, json!(null));
     for _ in 0..turns {
-        let plan = cluster.bell().json(&["vm", "protect", VM, "--dry-run"]).await?;
-        let slowdown = plan["cost"]["slowdown_percent"].as_f64().context("no estimate")?;
+        estimate = cluster.bell().json(&["vm", "protect", VM, "--dry-run"]).await?["cost"].take();
+        let slowdown = estimate["slowdown_percent"].as_f64().context("no estimate")?;
         predicted.push(100.0 - slowdown);
         let during_mib_s = protected(cluster, socket, load::speed_mib_s(serial)).await?;
         let after_mib_s = load::speed_mib_s(serial).await?;
@@ -136,7 +136,8 @@ async fn speed(
         after.push(100.0 * after_mib_s / first_mib_s);
         before_mib_s = after_mib_s;
     }
-    let details = json!({ "turns": during, "unprotected_mib_s": before_mib_s });
+    let details =
+        json!({ "turns": during, "unprotected_mib_s": before_mib_s, "dry_run": estimate });
     let (during, predicted) = (median(during), median(predicted));
     report.add("guest_speed_percent", during, AtLeast(90.0), details);
     let details = json!({ "predicted_percent": predicted });

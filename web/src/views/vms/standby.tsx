@@ -41,7 +41,7 @@ function Plan({ plan: { node, why, memory_mib, cost } }: { plan: Schema<'Standby
         ['Standby', node ? `On ${node}, where it reserves ${mib(memory_mib)}` : `Not possible: ${quoted(why)}`],
         !!cost && ['Dirty rate', `${bytes(cost.bytes_per_s)}/s`],
         !!cost && ['Added latency', latency],
-        !!cost?.latency_us && ['Slowdown', `Up to about ${cost.slowdown_percent}%`],
+        !!cost?.latency_us && ['Slowdown', `About ${cost.slowdown_percent}%`],
       ]}
     />
   );

@@ -1,1 +1,0 @@
-export{t as ConfirmDown,n as RemoveNode,r as Resume,i as nodeActions}from"./actions-DeklvJIw.js";

@@ -1,1 +1,0 @@
-export{t as BackUp,n as CopyBackups,r as FREEZE,i as RepositoryField,a as Restore,o as TestRestore,s as backupWork,c as consistency,l as verify}from"./actions-B_BvdIQQ.js";

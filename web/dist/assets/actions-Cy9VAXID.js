@@ -1,0 +1,1 @@
+export{t as ConfirmDown,n as RemoveNode,r as Resume,i as nodeActions}from"./actions-Dc7SAxrq.js";

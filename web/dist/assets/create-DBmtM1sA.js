@@ -1,0 +1,1 @@
+export{M as Create}from"./app-DxIBRXqk.js";

@@ -1,1 +1,0 @@
-export{M as Create}from"./app-d4jQsNZP.js";

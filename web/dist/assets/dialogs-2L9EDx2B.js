@@ -1,1 +1,0 @@
-export{t as EditPlan,n as MODES,r as RunPlan}from"./dialogs-BdNjmjhC.js";

@@ -1,1 +1,0 @@
-export{n as CreateNetwork}from"./dialogs-CoyPb38R.js";

@@ -1,0 +1,1 @@
+export{n as CreateNetwork}from"./dialogs-BSSFZZZQ.js";

@@ -1,0 +1,1 @@
+export{t as EditPlan,n as MODES,r as RunPlan}from"./dialogs-DNg1ByMa.js";

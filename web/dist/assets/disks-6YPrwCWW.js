@@ -1,0 +1,1 @@
+export{t as CreateDisk}from"./disks-CV37qfP4.js";

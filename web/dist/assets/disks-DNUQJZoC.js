@@ -1,1 +1,0 @@
-export{t as CreateDisk}from"./disks-CVmOTDSA.js";

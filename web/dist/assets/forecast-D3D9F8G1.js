@@ -1,0 +1,1 @@
+export{n as WhatIf}from"./forecast-Ba8koyK-.js";

@@ -1,1 +1,0 @@
-export{n as WhatIf}from"./forecast-WRr0Nges.js";

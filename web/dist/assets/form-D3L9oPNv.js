@@ -1,0 +1,1 @@
+export{t as EditTarget,n as LEVELS}from"./form-DWYXBhqB.js";

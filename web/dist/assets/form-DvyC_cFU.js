@@ -1,1 +1,0 @@
-export{t as EditTarget,n as LEVELS}from"./form-C2S8EfER.js";

@@ -1,0 +1,1 @@
+export{t as AddGrant}from"./grants-D98z_8mK.js";

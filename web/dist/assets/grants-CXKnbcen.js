@@ -1,1 +1,0 @@
-export{t as AddGrant}from"./grants-Dz0AXgwC.js";

@@ -1,1 +1,0 @@
-export{t as AddHost,n as controllerRemoval}from"./members-B28V10yC.js";

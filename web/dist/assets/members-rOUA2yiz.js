@@ -1,0 +1,1 @@
+export{t as AddHost,n as controllerRemoval}from"./members-COVD2txm.js";

@@ -1,1 +1,0 @@
-export{t as Balance,n as Maintain,r as ShutDown,i as SuspendFailover}from"./operations-DnIdsLho.js";

@@ -1,0 +1,1 @@
+export{t as Balance,n as Maintain,r as ShutDown,i as SuspendFailover}from"./operations-BmmVQzyx.js";

@@ -1,1 +1,0 @@
-export{t as EditPolicy,n as PERIODS,r as Policies}from"./policies-CT-DAdkC.js";

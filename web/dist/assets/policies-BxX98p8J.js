@@ -1,0 +1,1 @@
+export{t as EditPolicy,n as PERIODS,r as Policies}from"./policies-D-SafbKK.js";

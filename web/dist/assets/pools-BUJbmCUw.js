@@ -1,1 +1,0 @@
-export{t as EditPool,n as Pools}from"./pools-CzZ3x5Vx.js";

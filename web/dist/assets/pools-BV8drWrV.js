@@ -1,0 +1,1 @@
+export{t as EditPool,n as Pools}from"./pools-DLBULCkt.js";

@@ -1,1 +1,0 @@
-export{t as AddRepository}from"./repositories-j7a0CPyf.js";

@@ -1,0 +1,1 @@
+export{t as AddRepository}from"./repositories-CJ3HDqOK.js";

@@ -1,1 +1,0 @@
-export{t as AddVms,n as DisableReplication,r as EditReplication,i as EnableReplication}from"./settings-DKRPz6AV.js";

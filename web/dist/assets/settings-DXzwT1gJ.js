@@ -1,0 +1,1 @@
+export{t as AddVms,n as DisableReplication,r as EditReplication,i as EnableReplication}from"./settings-D9L_BjMq.js";

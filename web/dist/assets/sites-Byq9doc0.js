@@ -1,0 +1,1 @@
+export{t as Invite}from"./sites-C036MqyY.js";

@@ -1,1 +1,0 @@
-export{t as Invite}from"./sites-DG0Qc-VT.js";

@@ -1,1 +1,0 @@
-export{t as CreateUser}from"./users-HKcuehr_.js";

@@ -1,0 +1,1 @@
+export{t as CreateUser}from"./users-Bw3VAYmY.js";

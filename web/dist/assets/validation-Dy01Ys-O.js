@@ -1,1 +1,0 @@
-export{n as Validation}from"./validation-CEz32wn5.js";

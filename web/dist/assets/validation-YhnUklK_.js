@@ -1,0 +1,1 @@
+export{n as Validation}from"./validation-ZYspBPWn.js";
