@@ -35,6 +35,13 @@ const PART_PAGES: usize = 512;
 
 type Words = [u64; WORDS];
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Round {
+    /// The destination's memory is still zero.
+    First,
+    Later,
+}
+
 /// The pages to send of the batch that starts at `offset` in `region`.
 struct Batch {
     region: usize,
@@ -120,18 +127,24 @@ impl<S: BatchSink + Send> BatchSender<S> {
                 .step_by(HUGE_PAGE as usize)
                 .map(move |at| (region, at..end.min(at + HUGE_PAGE)))
         }));
-        let sent = Self::share(streams, copier, &parts, true, |this, (region, range), tally| {
-            for offset in range.clone().step_by(BATCH_BYTES as usize) {
-                let length = BATCH_BYTES.min(range.end - offset);
-                let Some(in_use) = copier.reset_dirty_log(*region, offset, length)? else {
-                    continue;
-                };
-                let mut pages = all_pages(length);
-                pages.iter_mut().zip(in_use).for_each(|(word, in_use)| *word &= in_use);
-                this.send(copier, Batch { region: *region, offset, pages }, true, tally)?;
-            }
-            Ok(())
-        });
+        let sent =
+            Self::share(streams, copier, &parts, Round::First, |this, (region, range), tally| {
+                for offset in range.clone().step_by(BATCH_BYTES as usize) {
+                    let length = BATCH_BYTES.min(range.end - offset);
+                    let Some(in_use) = copier.reset_dirty_log(*region, offset, length)? else {
+                        continue;
+                    };
+                    let mut pages = all_pages(length);
+                    pages.iter_mut().zip(in_use).for_each(|(word, in_use)| *word &= in_use);
+                    this.send(
+                        copier,
+                        Batch { region: *region, offset, pages },
+                        Round::First,
+                        tally,
+                    )?;
+                }
+                Ok(())
+            });
         sent.map(|(stats, _)| stats)
     }
 
@@ -143,21 +156,22 @@ impl<S: BatchSink + Send> BatchSender<S> {
     ) -> Result<RoundStats, PreCopyError> {
         let pages: Vec<u64> = set.pages().collect();
         let parts = Vec::from_iter(pages.chunks(PART_PAGES));
-        let (stats, done) = Self::share(streams, copier, &parts, false, |this, part, tally| {
-            let part = PageSet::of(copier.ram, part);
-            if let Some(log) = copier.log {
-                part.clear_in(log, &StopSignal::default()).map_err(PreCopyError::Log)?;
-            }
-            let mut batches = BTreeMap::<_, Words>::new();
-            for (region, number, word) in part.words() {
-                let offset = (number / WORDS) as u64 * BATCH_BYTES;
-                batches.entry((region, offset)).or_default()[number % WORDS] = word;
-            }
-            for ((region, offset), pages) in batches {
-                this.send(copier, Batch { region, offset, pages }, false, tally)?;
-            }
-            Ok(())
-        })?;
+        let (stats, done) =
+            Self::share(streams, copier, &parts, Round::Later, |this, part, tally| {
+                let part = PageSet::of(copier.ram, part);
+                if let Some(log) = copier.log {
+                    part.clear_in(log, &StopSignal::default()).map_err(PreCopyError::Log)?;
+                }
+                let mut batches = BTreeMap::<_, Words>::new();
+                for (region, number, word) in part.words() {
+                    let offset = (number / WORDS) as u64 * BATCH_BYTES;
+                    batches.entry((region, offset)).or_default()[number % WORDS] = word;
+                }
+                for ((region, offset), pages) in batches {
+                    this.send(copier, Batch { region, offset, pages }, Round::Later, tally)?;
+                }
+                Ok(())
+            })?;
         *set = PageSet::of(copier.ram, &parts[done..].concat());
         Ok(stats)
     }
@@ -167,7 +181,7 @@ impl<S: BatchSink + Send> BatchSender<S> {
         streams: &mut [Self],
         copier: &Copier<'_>,
         parts: &[T],
-        is_first: bool,
+        round: Round,
         send: impl Fn(&mut Self, &T, &Tally) -> Result<(), PreCopyError> + Sync,
     ) -> Result<(RoundStats, usize), PreCopyError> {
         let threads = parts.len().clamp(1, streams.len());
@@ -179,7 +193,7 @@ impl<S: BatchSink + Send> BatchSender<S> {
             };
             // The first round is long, so its further streams yield the CPU to the vCPUs. Between two parts they
             // hold no work, so waiting there delays no page.
-            let gives_way = is_first && index > 0;
+            let gives_way = round == Round::First && index > 0;
             while !copier.stop.is_set()
                 && let Some(part) = parts.get(next.fetch_add(1, Ordering::Relaxed))
             {
@@ -201,7 +215,7 @@ impl<S: BatchSink + Send> BatchSender<S> {
         &mut self,
         copier: &Copier<'_>,
         batch: Batch,
-        is_first: bool,
+        round: Round,
         tally: &Tally,
     ) -> Result<(), PreCopyError> {
         let Batch { region, offset, pages } = batch;
@@ -215,7 +229,7 @@ impl<S: BatchSink + Send> BatchSender<S> {
                 (start as usize / PAGE..).zip((read_to..).step_by(PAGE)).take(length / PAGE)
             {
                 if chunk::is_zero(&buffer[at..][..PAGE]) {
-                    head.zero[page / 64] |= u64::from(!is_first) << (page % 64);
+                    head.zero[page / 64] |= u64::from(round == Round::Later) << (page % 64);
                     continue;
                 }
                 head.data[page / 64] |= 1 << (page % 64);

@@ -213,6 +213,12 @@ struct Session {
     is_first_round: AtomicBool,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stream {
+    First,
+    Further,
+}
+
 impl Session {
     fn run(&self, link: &mut Link, hello: &Frame) -> Result<Received, BatchError> {
         let refused = |why: &str| Err(io::Error::other(why).into());
@@ -222,7 +228,7 @@ impl Session {
             _ => return refused("the destination was prepared for another VM or memory size"),
         }
         link.send(&Message::Done)?;
-        match self.receive_rounds(link, false)? {
+        match self.receive_rounds(link, Stream::First)? {
             Message::End { token, sections } => {
                 self.batches.finish();
                 let sections = sections.into_iter().map(from_wire).collect();
@@ -235,7 +241,7 @@ impl Session {
 
     /// Serves one of the other streams. If it fails, the source misses a reply, and ends the transfer.
     fn assist(&self, mut link: Link) {
-        if let Err(error) = self.receive_rounds(&mut link, true) {
+        if let Err(error) = self.receive_rounds(&mut link, Stream::Further) {
             if !matches!(error, BatchError::Read(_)) {
                 tracing::warn!(%error, "a migration stream has failed");
             }
@@ -243,15 +249,15 @@ impl Session {
         }
     }
 
-    /// Returns the first message that is not part of a round. With `gives_way`, it yields the CPU after each batch of
+    /// Returns the first message that is not part of a round. A further stream yields the CPU after each batch of
     /// the first round. Later rounds are short, and the last one is downtime.
-    fn receive_rounds(&self, link: &mut Link, gives_way: bool) -> Result<Message, BatchError> {
+    fn receive_rounds(&self, link: &mut Link, stream: Stream) -> Result<Message, BatchError> {
         loop {
             match link.next()? {
                 Frame::Batch => {
                     // Count at least one byte, so that a batch with only all-zero pages also counts as progress.
                     self.bytes.fetch_add(self.batches.receive(link)?.max(1), Ordering::Relaxed);
-                    if gives_way && self.is_first_round.load(Ordering::Relaxed) {
+                    if stream == Stream::Further && self.is_first_round.load(Ordering::Relaxed) {
                         thread::yield_now();
                     }
                 }
