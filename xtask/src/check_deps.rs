@@ -105,6 +105,9 @@ const FORBIDDEN_DEPENDENCIES: [(&str, &[&str]); 6] = [
     ("bell", &["bellwether-controller", "bellwether-agent", "bellwether-core", "bellwether-raft"]),
 ];
 
+/// The main programs. None of them depends on another.
+const PROGRAMS: [&str; 4] = ["bell", "bellwether-agent", "bellwether-controller", "bellwether-vmm"];
+
 /// The crates that may contain unsafe code.
 const MAY_BE_UNSAFE: [&str; 10] = [
     "bellwether-emulated-kvm",
@@ -202,7 +205,8 @@ impl Workspace {
                 if allowed.is_some_and(|allowed| !allowed.contains(&dependency.as_str())) {
                     problems.push(format!("{name} is pure and depends on {dependency}"));
                 }
-                if strangers.is_some_and(|strangers| strangers.contains(&dependency.as_str())) {
+                let are_programs = [name, dependency].iter().all(|it| PROGRAMS.contains(it));
+                if are_programs || strangers.is_some_and(|it| it.contains(&dependency.as_str())) {
                     problems.push(format!("{name} must not know {dependency}"));
                 }
             }

@@ -44,11 +44,11 @@ const SUBJECTS: &[Subject] = &[
     Subject { title: "Ceph", prefixes: &["managed-ceph", "lab-ceph", "lab-own-disks"] },
     Subject { title: "Debian 13 hosts", prefixes: &["lab-13"] },
     Subject { title: "the reference design's bonds, VLANs and bridge", prefixes: &["lab-design"] },
-    Subject { title: "SAN LUNs", prefixes: &["lab-luns"] },
+    Subject { title: "LUNs as disks", prefixes: &["lab-luns"] },
     Subject { title: "a SAN LUN as a storage", prefixes: &["lab-san"] },
     Subject { title: "Linux guests, firmware and PC devices", prefixes: &["linux-", "pc-", "lab-debian", "lab-uefi", "lab-first-vm"] },
     Subject { title: "the tests that the emulation skips", prefixes: &["lab-vms-", "lab-clusters"] },
-    Subject { title: "hosts with NFS: power cuts, partitions, migration, backup and two sites", prefixes: &["lab-"] },
+    Subject { title: "other features and faults, mostly with NFS", prefixes: &["lab-"] },
 ];
 
 pub fn write(checkout: &Path, passes: &BTreeMap<String, Pass>) -> Result<()> {
