@@ -58,7 +58,10 @@ impl Ticket {
 
     pub fn client(&self, protocol: &[u8]) -> io::Result<Arc<ClientConfig>> {
         let own = AlwaysResolvesClientRawPublicKeys::new(identity(&self.source_private_key)?);
-        let mut config = ClientConfig::builder_with_provider(crypto())
+        // X25519 is as strong as the cipher. If P-384 were offered too, the server would choose it, which is far slower.
+        let kx_groups = vec![provider::kx_group::X25519];
+        let crypto = CryptoProvider { kx_groups, ..Arc::unwrap_or_clone(crypto()) };
+        let mut config = ClientConfig::builder_with_provider(Arc::new(crypto))
             .with_protocol_versions(&[&TLS13])
             .map_err(io::Error::other)?
             .dangerous()
