@@ -100,7 +100,9 @@ async fn reconcile(world: Shared, leader: Leadership) {
             let (state, seen) = (leader.state(), snapshot(&world));
             leader.this.await_ceph_clients(seen.awaited());
             let (mut reports, silent) = (reports(&state), choose_silent(&world));
-            reports.retain(|node, _| Some(*node) != silent);
+            if let Some(report) = silent.and_then(|node| reports.get_mut(&node)) {
+                *report = HostReport { is_unanswered: true, ..HostReport::default() };
+            }
             let change = watch.round(&state, &reports, Some(&seen), leader.now_ms()).0;
             if let (Some(node), Some(ManagedChange::Note { health, .. })) = (silent, &change) {
                 check_mount_kept(&world, &state, node, health);

@@ -77,6 +77,9 @@ impl State {
         // reused.
         self.catalog.volumes.retain(|_, volume| volume.state == VolumeState::Ready);
         self.nodes.values_mut().for_each(|node| doubt(node, at));
+        for node in Vec::from_iter(self.nodes.keys().copied()) {
+            self.forget_ceph_mount(node);
+        }
         for it in self.dr.replications.values_mut() {
             it.is_unconfirmed |= it.owns() || matches!(it.role, Role::Surrendered { .. });
         }

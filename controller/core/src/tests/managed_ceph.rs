@@ -9,7 +9,8 @@ use super::model::Model;
 use crate::access::auth::Secret;
 use crate::command::Change;
 use crate::fencing::eviction::{CephChange, CephClient, CephReport, Evictions};
-use crate::storage::ceph::health::Watch;
+use crate::state::Node;
+use crate::storage::ceph::health::{Watch, drop_outdated_mounts};
 use crate::storage::ceph::keys::{self, KeyChanges};
 use crate::storage::ceph::plan::Order;
 use crate::storage::ceph::removal::Removal;
@@ -68,19 +69,22 @@ impl Cluster {
         cluster
     }
 
+    fn reports(&self) -> Reports {
+        let report = |node: &Node| {
+            if self.silent.contains(&node.id) {
+                return HostReport { is_unanswered: true, ..HostReport::default() };
+            }
+            HostReport { address: "a".into(), mounted_in: node.boot_id, ..HostReport::default() }
+        };
+        self.model.state.nodes.values().map(|it| (it.id, report(it))).collect()
+    }
+
     /// Returns the orders of the last round.
     fn rounds(&mut self, count: usize) -> Vec<Order> {
         let mut last = Vec::new();
         for _ in 0..count {
             self.model.now += 2_000;
-            let report = |mounted_in| HostReport {
-                address: "a".into(),
-                mounted_in,
-                ..HostReport::default()
-            };
-            let answering =
-                self.model.state.nodes.values().filter(|it| !self.silent.contains(&it.id));
-            let reports = answering.map(|it| (it.id, report(it.boot_id))).collect();
+            let reports = self.reports();
             let (change, orders) =
                 self.watch.round(&self.model.state, &reports, Some(&self.seen), self.model.now);
             if let Some(change) = change {
@@ -342,7 +346,22 @@ fn a_missing_mount_counts_while_the_maps_settle() {
     assert!(!it.health().tolerates_host_loss());
     it.silent.clear();
     it.rounds(1);
+    assert!(!it.health().tolerates_host_loss());
+    assert!(it.health().was_last_mounted_on(&it.model.state.nodes[&NODES[2]]));
+    it.rounds(4);
     assert!(it.health().tolerates_host_loss());
+}
+
+#[test]
+fn a_report_from_before_the_loss_of_its_host_is_outdated() {
+    let mut it = Cluster::with(3);
+    it.model.state.version = version::PLACEMENT_AWAITS_CEPH;
+    let (before, mut reports) = (it.health(), it.reports());
+    let (node, boot_id) = (NODES[2], it.model.state.nodes[&NODES[2]].boot_id.unwrap());
+    it.model.apply(Change::NodeUnknown { node, boot_id, last_contact: None });
+    it.model.apply(Change::NodeOnline { node, boot_id });
+    drop_outdated_mounts(&mut reports, &before, &it.model.state);
+    assert_eq!(NODES.map(|node| reports[&node].mounted_in.is_some()), [true, true, false]);
 }
 
 #[test]

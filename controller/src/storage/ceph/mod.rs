@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bellwether_core::command::Change;
-use bellwether_core::storage::ceph::health::Watch;
+use bellwether_core::storage::ceph::health::{Watch, drop_outdated_mounts};
 use bellwether_core::storage::ceph::keys::{
     KeyChanges, initial_keys_for, key_changes, needs_shared_keys,
 };
@@ -60,6 +60,8 @@ impl Latest {
         let report = |it: &v1::CephHostReport| {
             let disks = it.disks.iter().filter(|it| !it.problem.is_empty());
             HostReport {
+                // Every agent names its boot.
+                is_unanswered: it.boot_id.is_empty(),
                 address: it
                     .address
                     .parse::<std::net::IpAddr>()
@@ -160,12 +162,11 @@ async fn round(
     controller.observed().evictions.awaited =
         seen.as_ref().map(Snapshot::awaited).unwrap_or_default();
     let latest = Latest { reports, seen };
-    let (change, orders) = watch.round(
-        &controller.state(),
-        &latest.host_reports(),
-        latest.seen.as_ref(),
-        controller.clock.now_ms(),
-    );
+    let (change, orders) = {
+        let (state, mut reports) = (controller.state(), latest.host_reports());
+        drop_outdated_mounts(&mut reports, &ceph.health, &state);
+        watch.round(&state, &reports, latest.seen.as_ref(), controller.clock.now_ms())
+    };
     *controller.part::<Shared>().0.lock() = latest;
     if let Some(change) = change {
         commit(controller, Change::ManagedCeph(change)).await?;

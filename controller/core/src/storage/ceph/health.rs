@@ -111,10 +111,15 @@ impl Watch {
         if health.condition == CephCondition::Healthy && !is_settled {
             let old = ceph.health.clone();
             health = if old.condition == CephCondition::Healthy {
-                // A new mount counts once the maps have settled, and a lost one at once.
-                let was_mounted = |it: &_| old.mounted.contains(it) || old.silent.contains(it);
+                // Until the maps have settled, a new mount counts only for placement.
+                let (mounted, new): (Vec<_>, Vec<_>) =
+                    health.mounted.into_iter().partition(|it| old.mounted.contains(it));
+                if state.version >= version::PLACEMENT_AWAITS_CEPH {
+                    health.silent.extend(new);
+                    health.silent.sort_unstable_by_key(|it| it.0);
+                }
                 Health {
-                    mounted: health.mounted.into_iter().filter(was_mounted).collect(),
+                    mounted,
                     silent: health.silent,
                     serving: &old.serving | &health.serving,
                     copies: old.copies.min(health.copies),
@@ -201,12 +206,25 @@ impl Watch {
     }
 }
 
+/// Ignores the reported mounts of the nodes that were lost or evicted during a round, which began with the health
+/// `before`. Their reports may be older than that.
+pub fn drop_outdated_mounts(reports: &mut Reports, before: &Health, state: &State) {
+    let Some(ceph) = &state.ceph else { return };
+    for (id, report) in reports {
+        let Some(node) = state.nodes.get(id) else { continue };
+        if before.was_last_mounted_on(node) && !ceph.health.was_last_mounted_on(node) {
+            report.mounted_in = None;
+        }
+    }
+}
+
 /// The last known mounts of the online nodes that have not answered. An unreachable node may have been evicted.
 fn silent_mounts(state: &State, old: &Health, reports: &Reports) -> Vec<(NodeId, BootId)> {
     if state.version < version::PLACEMENT_AWAITS_CEPH {
         return Vec::new();
     }
-    let silent = state.nodes.values().filter(|it| it.is_online() && !reports.contains_key(&it.id));
+    let is_silent = |node| reports.get(node).is_none_or(|it| it.is_unanswered);
+    let silent = state.nodes.values().filter(|it| it.is_online() && is_silent(&it.id));
     silent
         .filter(|it| old.was_last_mounted_on(it))
         .filter_map(|it| Some((it.id, it.boot_id?)))

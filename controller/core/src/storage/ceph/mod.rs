@@ -84,7 +84,8 @@ pub struct Health {
     pub serving: BTreeSet<NodeId>,
     /// The nodes whose loss could stop I/O now.
     pub needed: BTreeSet<NodeId>,
-    /// The mounts of nodes that did not answer in the last round. They count for placement, and never for redundancy.
+    /// The mounts of nodes that did not answer in the last round, and new ones while the maps settle. They count for
+    /// placement, and never for redundancy.
     pub silent: Vec<(NodeId, BootId)>,
 }
 

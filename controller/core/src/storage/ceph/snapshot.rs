@@ -175,6 +175,8 @@ impl Snapshot {
 /// The report of an online node.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct HostReport {
+    /// The call to the node has failed, and only `problems` is set.
+    pub is_unanswered: bool,
     pub address: String,
     pub can_run_monitor: bool,
     /// The number of the release that its packages have, if known.
