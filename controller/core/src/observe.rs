@@ -66,8 +66,8 @@ pub struct Observed {
     pub has_predecessor: bool,
     /// When this leader answered each renewal that came before [`Self::begin_leading`].
     pub early_renewals: BTreeMap<NodeId, u64>,
-    /// When each node's latest renewal arrived. A busy leader may confirm it late, or only after the agent has given it
-    /// up. It keeps the node from being suspected, and counts for nothing else.
+    /// When each node's latest renewal arrived. A busy leader may confirm it late, or not before it has timed
+    /// out. It keeps the node from being suspected, and counts for nothing else.
     pub(crate) arrivals: BTreeMap<NodeId, u64>,
     /// The node on the previous leader's host, if this leader cannot connect to it. Its silence includes the election.
     pub lost_with_leader: Option<NodeId>,

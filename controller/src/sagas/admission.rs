@@ -3,12 +3,11 @@
 //! A renewal waits behind the tasks that are ready to run, and behind the commands that are not applied yet. Both queues
 //! are kept short here. Commands to agents are not limited, because a slow host must not hold up the others.
 
-use bellwether_core::TaskKind;
 use tokio::sync::Semaphore;
 
-/// The most steps that begin while the runtime polls each ready task once.
+/// The most steps that begin before other work gets a turn.
 const STEPS_MAX: usize = 16;
-/// The most results of steps that are being committed. It fills two transactions of the Raft log.
+/// The most results of steps that are being committed.
 const COMMITS_MAX: usize = 128;
 
 pub struct Admission {
@@ -22,24 +21,16 @@ impl Default for Admission {
     }
 }
 
-/// A migration's guest may be paused, and migrations have a limit of their own.
-fn is_exempt(kind: TaskKind) -> bool {
-    kind == TaskKind::Migrate
-}
-
 impl Admission {
     /// Waits until a task may begin a step. The busier the runtime is, the fewer steps begin in a second.
-    pub async fn admit_step(&self, kind: TaskKind) {
-        if is_exempt(kind) {
-            return;
-        }
+    pub async fn admit_step(&self) {
         let _permit = self.steps.acquire().await;
         tokio::task::yield_now().await;
     }
 
     /// Runs the commit of a step's result, once few enough are under way.
-    pub async fn commit<T>(&self, kind: TaskKind, commit: impl Future<Output = T>) -> T {
-        let _permit = if is_exempt(kind) { None } else { Some(self.commits.acquire().await) };
+    pub async fn commit<T>(&self, commit: impl Future<Output = T>) -> T {
+        let _permit = self.commits.acquire().await;
         commit.await
     }
 }
@@ -63,7 +54,7 @@ mod tests {
         for _ in 0..TASKS {
             let (admission, begun) = (Arc::clone(&admission), Arc::clone(&begun));
             tasks.spawn(async move {
-                admission.admit_step(TaskKind::Failover).await;
+                admission.admit_step().await;
                 begun.fetch_add(1, Ordering::Relaxed);
             });
         }
@@ -75,17 +66,16 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_a_migration_commits_beyond_the_limit() {
+    async fn a_commit_beyond_the_limit_waits_for_another_to_end() {
         let admission = Admission::default();
         let mut under_way = Vec::new();
         for _ in 0..COMMITS_MAX {
-            let mut commit = Box::pin(admission.commit(TaskKind::Failover, pending::<()>()));
+            let mut commit = Box::pin(admission.commit(pending::<()>()));
             assert_eq!(tokio::task::unconstrained(&mut commit).now_or_never(), None);
             under_way.push(commit);
         }
-        assert_eq!(admission.commit(TaskKind::Start, ready(())).now_or_never(), None);
-        assert_eq!(admission.commit(TaskKind::Migrate, ready(())).now_or_never(), Some(()));
+        assert_eq!(admission.commit(ready(())).now_or_never(), None);
         under_way.pop();
-        assert_eq!(admission.commit(TaskKind::Start, ready(())).now_or_never(), Some(()));
+        assert_eq!(admission.commit(ready(())).now_or_never(), Some(()));
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bellwether_controller_steps::Leader;
 use bellwether_core::command::Change;
 use bellwether_core::reconcile::Stray;
-use bellwether_core::{Observed, State, Task, TaskKind, Timing};
+use bellwether_core::{Observed, State, Task, Timing};
 use bellwether_failpoint as failpoint;
 use bellwether_proto::v1;
 use bellwether_raft::ProposeError;
@@ -94,12 +94,12 @@ impl Leader for Leadership {
         self.controller.propose(change).await.map(drop)
     }
 
-    async fn admit_step(&self, kind: TaskKind) {
-        self.controller.part::<Admission>().admit_step(kind).await;
+    async fn admit_step(&self) {
+        self.controller.part::<Admission>().admit_step().await;
     }
 
-    async fn propose_step(&self, kind: TaskKind, change: Change) -> Result<(), ProposeError> {
-        self.controller.part::<Admission>().commit(kind, self.propose(change)).await
+    async fn propose_step(&self, change: Change) -> Result<(), ProposeError> {
+        self.controller.part::<Admission>().commit(self.propose(change)).await
     }
 
     async fn all(

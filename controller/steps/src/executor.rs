@@ -4,7 +4,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use bellwether_core::command::Change;
-use bellwether_core::members::leading::StepTimer;
+use bellwether_core::members::leading::{StepTimer, may_hold_up_guest};
 use bellwether_core::saga::answer::Failure;
 use bellwether_core::saga::{Action, given_up, is_overtaken, own_action, timed_out};
 use bellwether_core::state::{Dirtying, Runner};
@@ -46,11 +46,10 @@ impl<'a, L: Leader> Executor<'a, L> {
 
     /// Works until the task has ended.
     pub async fn run(mut self) {
-        let Some(kind) = self.leader.state().tasks.get(&self.id).map(|task| task.kind) else {
-            return;
-        };
         loop {
-            self.leader.admit_step(kind).await;
+            if !is_urgent(self.leader, self.id) {
+                self.leader.admit_step().await;
+            }
             // Subscribe before reading the state, so that no change is missed.
             let changed = self.leader.next_change();
             let Some((task, action)) = self.next() else { return };
@@ -255,6 +254,12 @@ impl<'a, L: Leader> Executor<'a, L> {
     }
 }
 
+/// Whether a task goes ahead of the others when the leader is busy.
+fn is_urgent(leader: &impl Leader, id: TaskId) -> bool {
+    let state = leader.state();
+    state.tasks.get(&id).is_some_and(|task| may_hold_up_guest(&state, task))
+}
+
 /// Commits the result of a step. If this leader is deposed meanwhile, the next one finds the step either done or still
 /// pending.
 async fn advance(leader: &impl Leader, task: &Task, event: StepEvent) {
@@ -262,7 +267,12 @@ async fn advance(leader: &impl Leader, task: &Task, event: StepEvent) {
     let leaves_pre_copy = matches!(event, StepEvent::Failed { .. })
         && matches!(task.step, Step::PreCopy(None) | Step::Seal(None) | Step::Checkpoint);
     let change = Change::Advance { task: task.id, step_no: task.step_no, event };
-    if let Err(error) = leader.propose_step(task.kind, change).await {
+    let committed = if is_urgent(leader, task.id) {
+        leader.propose(change).await
+    } else {
+        leader.propose_step(change).await
+    };
+    if let Err(error) = committed {
         tracing::warn!(task = task.id.0, %error, "cannot commit the step");
         leader.sleep(RETRY_DELAY).await;
     } else if leaves_pre_copy {

@@ -10,7 +10,7 @@ use bellwether_core::reconcile::Stray;
 use bellwether_core::saga::answer::Failure;
 use bellwether_core::storage::disk_move::{MoveVerb, Relocation};
 use bellwether_core::tasks::task::Measures;
-use bellwether_core::{Attempt, Observed, Runner, State, StepEvent, Task, TaskKind, Timing, Vm};
+use bellwether_core::{Attempt, Observed, Runner, State, StepEvent, Task, Timing, Vm};
 use bellwether_types::{Epoch, NodeId, PausePromise, StateFileRef, TaskId};
 
 use crate::Progress;
@@ -44,13 +44,9 @@ pub trait Leader {
     async fn confirm(&self) -> bool;
     async fn propose(&self, change: Change) -> Result<(), Self::ProposeError>;
     /// Waits until a task may begin its next step. A busy leader spreads the steps out.
-    async fn admit_step(&self, _kind: TaskKind) {}
+    async fn admit_step(&self) {}
     /// Proposes the result of a step. A busy leader lets other commands go first.
-    async fn propose_step(
-        &self,
-        _kind: TaskKind,
-        change: Change,
-    ) -> Result<(), Self::ProposeError> {
+    async fn propose_step(&self, change: Change) -> Result<(), Self::ProposeError> {
         self.propose(change).await
     }
     /// Runs proposals concurrently. Fails if one does.

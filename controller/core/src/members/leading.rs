@@ -7,7 +7,7 @@ use crate::observe::Observed;
 use crate::saga;
 use crate::saga::direct::Via;
 use crate::state::State;
-use crate::tasks::task::{Step, StepEvent, Task};
+use crate::tasks::task::{Step, StepEvent, Task, TaskKind};
 
 /// The minimum interval between two restarts of the nodes' timeouts after stalls of the leader.
 const STALL_INTERVAL_MS_MIN: u64 = 10_000;
@@ -130,6 +130,24 @@ pub fn reading_ms(state: &State, task: &Task) -> u64 {
     load_ms.max(transfer_ms)
 }
 
+/// Whether a running guest may be paused until this task's next step, or have its I/O held back. Such tasks are few.
+pub fn may_hold_up_guest(state: &State, task: &Task) -> bool {
+    let has_standby = state.vms.get(&task.vm).is_some_and(|vm| vm.standby.is_some());
+    let continues_guest = matches!(
+        task.step,
+        Step::Seal(_)
+            | Step::Load(_)
+            | Step::Resume { .. }
+            | Step::ClaimBack { .. }
+            | Step::Activate { file: Some(_), .. }
+    );
+    match task.kind {
+        TaskKind::Migrate | TaskKind::MoveDisk => true,
+        TaskKind::Failover => has_standby || continues_guest,
+        _ => false,
+    }
+}
+
 /// Whether the agent's last report shows that the runner is still writing the state file that the task waits for.
 fn is_sealing(state: &State, observed: &Observed, task: &Task) -> bool {
     if !matches!(task.step, Step::Seal(_)) {
@@ -143,6 +161,20 @@ fn is_sealing(state: &State, observed: &Observed, task: &Task) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_handover_holds_up_its_guest_and_a_restart_does_not() {
+        let mut model = crate::tests::model::Model::new(1);
+        let vm = model.create("web");
+        model.begin(vm, TaskKind::Start);
+        let start = model.state.active_tasks().next().unwrap();
+        let holds_up =
+            |kind, step| may_hold_up_guest(&model.state, &Task { kind, step, ..start.clone() });
+        assert!(!holds_up(TaskKind::Start, Step::Choose));
+        assert!(!holds_up(TaskKind::Failover, Step::Choose));
+        assert!(holds_up(TaskKind::Failover, Step::Seal(None)));
+        assert!(holds_up(TaskKind::MoveDisk, Step::SettleDisk { switch: true }));
+    }
 
     #[test]
     fn a_leader_stall_restarts_the_timeouts_but_not_twice_in_a_row() {
