@@ -86,6 +86,9 @@ const FORBIDDEN_DEPENDENCIES: [(&str, &[&str]); 6] = [
     (
         "bellwether-vmm",
         &[
+            "bell",
+            "bellwether-agent",
+            "bellwether-controller",
             "bellwether-core",
             "bellwether-raft",
             "bellwether-agent-core",
@@ -96,17 +99,30 @@ const FORBIDDEN_DEPENDENCIES: [(&str, &[&str]); 6] = [
     ),
     (
         "bellwether-agent",
-        &["bellwether-controller", "bellwether-core", "bellwether-raft", "openraft"],
+        &[
+            "bell",
+            "bellwether-controller",
+            "bellwether-core",
+            "bellwether-raft",
+            "bellwether-vmm",
+            "openraft",
+        ],
     ),
     (
         "bellwether-controller",
-        &["bellwether-agent", "bellwether-agent-core", "bellwether-vmm", "kvm-ioctls"],
+        &["bell", "bellwether-agent", "bellwether-agent-core", "bellwether-vmm", "kvm-ioctls"],
     ),
-    ("bell", &["bellwether-controller", "bellwether-agent", "bellwether-core", "bellwether-raft"]),
+    (
+        "bell",
+        &[
+            "bellwether-controller",
+            "bellwether-agent",
+            "bellwether-core",
+            "bellwether-raft",
+            "bellwether-vmm",
+        ],
+    ),
 ];
-
-/// The main programs. None of them depends on another.
-const PROGRAMS: [&str; 4] = ["bell", "bellwether-agent", "bellwether-controller", "bellwether-vmm"];
 
 /// The crates that may contain unsafe code.
 const MAY_BE_UNSAFE: [&str; 10] = [
@@ -205,8 +221,7 @@ impl Workspace {
                 if allowed.is_some_and(|allowed| !allowed.contains(&dependency.as_str())) {
                     problems.push(format!("{name} is pure and depends on {dependency}"));
                 }
-                let are_programs = [name, dependency].iter().all(|it| PROGRAMS.contains(it));
-                if are_programs || strangers.is_some_and(|it| it.contains(&dependency.as_str())) {
+                if strangers.is_some_and(|strangers| strangers.contains(&dependency.as_str())) {
                     problems.push(format!("{name} must not know {dependency}"));
                 }
             }
