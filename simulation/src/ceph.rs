@@ -96,14 +96,15 @@ pub(crate) fn start(world: &Shared, leader: &Leadership, process: ProcId) {
 async fn reconcile(world: Shared, leader: Leadership) {
     let mut watch = Watch::default();
     while leader.still_leads() {
-        let change = if leader.state().ceph.is_some() {
-            let (state, seen) = (leader.state(), snapshot(&world));
+        let state = leader.state();
+        let change = if let Some(ceph) = &state.ceph {
+            let (losses, seen) = (ceph.health.losses, snapshot(&world));
             leader.this.await_ceph_clients(seen.awaited());
             let (mut reports, silent) = (reports(&state), choose_silent(&world));
             if let Some(report) = silent.and_then(|node| reports.get_mut(&node)) {
                 *report = HostReport { is_unanswered: true, ..HostReport::default() };
             }
-            let change = watch.round(&state, &reports, Some(&seen), leader.now_ms()).0;
+            let change = watch.round(&state, losses, &reports, Some(&seen), leader.now_ms()).0;
             if let (Some(node), Some(ManagedChange::Note { health, .. })) = (silent, &change) {
                 check_mount_kept(&world, &state, node, health);
             }
@@ -116,6 +117,7 @@ async fn reconcile(world: Shared, leader: Leadership) {
                 network: None,
             })
         };
+        drop(state);
         if let Some(change) =
             change.map(Change::ManagedCeph).filter(|it| it.min_version() <= leader.state().version)
         {
@@ -140,7 +142,7 @@ fn check_mount_kept(world: &World, state: &State, id: NodeId, new: &Health) {
     let (Some(ceph), Some(node)) = (&state.ceph, state.nodes.get(&id)) else { return };
     let Some(boot) = node.boot_id else { return };
     let has_mount =
-        |it: &Health| it.mounted.contains(&(id, boot)) || it.silent.contains(&(id, boot));
+        |it: &Health| it.mounted.contains(&(id, boot)) || it.unconfirmed.contains(&(id, boot));
     if node.is_online() && has_mount(&ceph.health) && !has_mount(new) {
         world.oracle.borrow_mut().fail(format!("ceph: n{id} loses its mount in a missed round"));
     }

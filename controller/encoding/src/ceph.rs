@@ -12,7 +12,9 @@ oneof!(CephChange => CephChange in ceph_change { Mounted(client), Evicted(client
 enumeration!(CephCondition { Starting, Healthy, Degraded, Full, Unavailable });
 pair!((NodeId, BootId) => CephMount { node, boot_id });
 message!(CephHost => CephHost { node, address, is_monitor });
-message!(Health => CephHealth { condition, copies, problems, mounted, serving, needed, silent });
+message!(Health => CephHealth {
+    condition, copies, problems, mounted, serving, needed, unconfirmed, losses
+});
 message!(ManagedCeph => ManagedCeph { fsid, keys, path, network, is_new, hosts, retired, health });
 oneof!(ManagedChange => ManagedCephChange in managed_ceph_change {
     Create { fsid, keys, path, network },

@@ -66,6 +66,19 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_step_beyond_the_limit_waits_for_another_to_begin() {
+        let admission = Admission::default();
+        let mut steps = Vec::from_iter((0..=STEPS_MAX).map(|_| Box::pin(admission.admit_step())));
+        for step in &mut steps {
+            assert_eq!(step.now_or_never(), None);
+        }
+        assert_eq!((&mut steps[STEPS_MAX]).now_or_never(), None);
+        assert_eq!((&mut steps[0]).now_or_never(), Some(()));
+        assert_eq!((&mut steps[STEPS_MAX]).now_or_never(), None, "it yields once");
+        assert_eq!((&mut steps[STEPS_MAX]).now_or_never(), Some(()));
+    }
+
+    #[tokio::test]
     async fn a_commit_beyond_the_limit_waits_for_another_to_end() {
         let admission = Admission::default();
         let mut under_way = Vec::new();

@@ -9,8 +9,8 @@ use super::model::Model;
 use crate::access::auth::Secret;
 use crate::command::Change;
 use crate::fencing::eviction::{CephChange, CephClient, CephReport, Evictions};
-use crate::state::Node;
-use crate::storage::ceph::health::{Watch, drop_outdated_mounts};
+use crate::state::{Member, Node};
+use crate::storage::ceph::health::Watch;
 use crate::storage::ceph::keys::{self, KeyChanges};
 use crate::storage::ceph::plan::Order;
 use crate::storage::ceph::removal::Removal;
@@ -79,14 +79,35 @@ impl Cluster {
         self.model.state.nodes.values().map(|it| (it.id, report(it))).collect()
     }
 
+    /// A cluster of the version in which a node must report its mount again after a loss.
+    fn awaiting_mounts() -> Self {
+        let mut cluster = Self::with(3);
+        cluster.model.state.version = version::PLACEMENT_AWAITS_CEPH;
+        cluster
+    }
+
+    /// Makes a node unknown, and then online again.
+    fn lose_briefly(&mut self, node: NodeId) {
+        let boot_id = self.model.state.nodes[&node].boot_id.unwrap();
+        self.model.apply(Change::NodeUnknown { node, boot_id, last_contact: None });
+        self.model.apply(Change::NodeOnline { node, boot_id });
+        assert!(self.model.state.nodes[&node].is_online());
+    }
+
+    fn gets_vms(&self, node: NodeId) -> bool {
+        self.health().was_last_mounted_on(&self.model.state.nodes[&node])
+    }
+
+    fn judge(&mut self, losses: u64, reports: &Reports) -> (Option<ManagedChange>, Vec<Order>) {
+        self.watch.round(&self.model.state, losses, reports, Some(&self.seen), self.model.now)
+    }
+
     /// Returns the orders of the last round.
     fn rounds(&mut self, count: usize) -> Vec<Order> {
         let mut last = Vec::new();
         for _ in 0..count {
             self.model.now += 2_000;
-            let reports = self.reports();
-            let (change, orders) =
-                self.watch.round(&self.model.state, &reports, Some(&self.seen), self.model.now);
+            let (change, orders) = self.judge(self.health().losses, &self.reports());
             if let Some(change) = change {
                 self.model.apply(Change::ManagedCeph(change));
             }
@@ -210,8 +231,7 @@ fn a_vm_returns_to_a_rebooted_node_only_after_that_has_mounted_ceph() {
 
 #[test]
 fn a_node_that_misses_rounds_still_gets_vms_but_does_not_count_for_redundancy() {
-    let mut it = Cluster::with(3);
-    it.model.state.version = version::PLACEMENT_AWAITS_CEPH;
+    let mut it = Cluster::awaiting_mounts();
     let vm = *it.model.state.vms.keys().next().unwrap();
     let home = it.model.place(vm).runner().unwrap().node;
     it.silent = NODES.into_iter().filter(|node| *node != home).collect();
@@ -226,21 +246,19 @@ fn a_node_that_misses_rounds_still_gets_vms_but_does_not_count_for_redundancy() 
 
 #[test]
 fn an_unreachable_node_must_report_its_mount_again() {
-    let mut it = Cluster::with(3);
-    it.model.state.version = version::PLACEMENT_AWAITS_CEPH;
+    let mut it = Cluster::awaiting_mounts();
     it.silent = [NODES[2]].into();
     it.rounds(1);
-    assert_eq!(it.health().silent.len(), 1);
+    assert_eq!(it.health().unconfirmed.len(), 1);
     it.model.power_off(NODES[2]);
     it.model.settle(120);
     it.rounds(1);
-    assert_eq!(it.health().silent, []);
+    assert_eq!(it.health().unconfirmed, []);
 }
 
 #[test]
 fn a_failover_does_not_wait_for_a_round_that_reports_the_mounts() {
-    let mut it = Cluster::with(3);
-    it.model.state.version = version::PLACEMENT_AWAITS_CEPH;
+    let mut it = Cluster::awaiting_mounts();
     let vm = *it.model.state.vms.keys().next().unwrap();
     let home = it.model.place(vm).runner().unwrap().node;
     it.model.state.ceph.as_mut().unwrap().health.mounted.clear();
@@ -311,12 +329,8 @@ fn a_lost_host_counts_before_the_next_round() {
 
 #[test]
 fn a_host_that_is_back_before_the_next_round_does_not_count_yet() {
-    let mut it = Cluster::with(3);
-    it.model.state.version = version::PLACEMENT_AWAITS_CEPH;
-    let (node, boot_id) = (NODES[2], it.model.state.nodes[&NODES[2]].boot_id.unwrap());
-    it.model.apply(Change::NodeUnknown { node, boot_id, last_contact: None });
-    it.model.apply(Change::NodeOnline { node, boot_id });
-    assert!(it.model.state.nodes[&node].is_online());
+    let mut it = Cluster::awaiting_mounts();
+    it.lose_briefly(NODES[2]);
     assert!(!it.health().tolerates_host_loss());
     assert!(it.model.state.check_ceph_drain(NODES[0]).is_err());
     it.rounds(1);
@@ -325,8 +339,7 @@ fn a_host_that_is_back_before_the_next_round_does_not_count_yet() {
 
 #[test]
 fn an_evicted_host_counts_only_after_the_next_round() {
-    let mut it = Cluster::with(3);
-    it.model.state.version = version::PLACEMENT_AWAITS_CEPH;
+    let mut it = Cluster::awaiting_mounts();
     let (node, boot_id) = (NODES[2], it.model.state.nodes[&NODES[2]].boot_id.unwrap());
     let client = CephClient { node, boot_id, fsid: "f".into(), id: 7 };
     it.model.apply(Change::Ceph(CephChange::Mounted(client.clone())));
@@ -337,9 +350,17 @@ fn an_evicted_host_counts_only_after_the_next_round() {
 }
 
 #[test]
+fn a_recovery_forgets_all_mounts() {
+    let mut it = Cluster::awaiting_mounts();
+    let state = &mut it.model.state;
+    let sole = Member { id: state.restored_member_id(), ..state.controllers[&1].clone() };
+    state.begin_recovery(it.model.now, sole, 9);
+    assert_eq!(it.health().mounted, []);
+}
+
+#[test]
 fn a_missing_mount_counts_while_the_maps_settle() {
-    let mut it = Cluster::with(3);
-    it.model.state.version = version::PLACEMENT_AWAITS_CEPH;
+    let mut it = Cluster::awaiting_mounts();
     it.seen.osds[0].up_from += 1;
     it.silent = [NODES[2]].into();
     it.rounds(1);
@@ -347,21 +368,52 @@ fn a_missing_mount_counts_while_the_maps_settle() {
     it.silent.clear();
     it.rounds(1);
     assert!(!it.health().tolerates_host_loss());
-    assert!(it.health().was_last_mounted_on(&it.model.state.nodes[&NODES[2]]));
+    assert!(it.gets_vms(NODES[2]));
     it.rounds(4);
     assert!(it.health().tolerates_host_loss());
 }
 
 #[test]
-fn a_report_from_before_the_loss_of_its_host_is_outdated() {
+fn a_round_that_began_before_a_loss_does_not_count_that_host() {
+    for was_counted in [true, false] {
+        let mut it = Cluster::awaiting_mounts();
+        if !was_counted {
+            it.lose_briefly(NODES[2]);
+        }
+        let (losses, reports) = (it.health().losses, it.reports());
+        it.lose_briefly(NODES[2]);
+        let note = it.judge(losses, &reports).0.unwrap();
+        it.model.apply(Change::ManagedCeph(note));
+        assert_eq!(NODES.map(|node| it.gets_vms(node)), [true, true, false]);
+        assert!(!it.health().tolerates_host_loss());
+        it.rounds(1);
+        assert!(it.health().tolerates_host_loss());
+    }
+}
+
+#[test]
+fn a_note_that_is_committed_after_a_loss_does_not_count_that_host() {
+    for is_silent in [false, true] {
+        let mut it = Cluster::awaiting_mounts();
+        it.seen.checks = ["MON_CLOCK_SKEW".into()].into();
+        if is_silent {
+            it.silent = [NODES[2]].into();
+        }
+        let note = it.judge(it.health().losses, &it.reports()).0.unwrap();
+        it.lose_briefly(NODES[2]);
+        it.model.apply(Change::ManagedCeph(note));
+        assert_eq!(NODES.map(|node| it.gets_vms(node)), [true, true, false]);
+        assert!(!it.health().tolerates_host_loss());
+    }
+}
+
+#[test]
+fn a_loss_leaves_the_health_of_an_older_cluster_version_unchanged() {
     let mut it = Cluster::with(3);
-    it.model.state.version = version::PLACEMENT_AWAITS_CEPH;
-    let (before, mut reports) = (it.health(), it.reports());
-    let (node, boot_id) = (NODES[2], it.model.state.nodes[&NODES[2]].boot_id.unwrap());
-    it.model.apply(Change::NodeUnknown { node, boot_id, last_contact: None });
-    it.model.apply(Change::NodeOnline { node, boot_id });
-    drop_outdated_mounts(&mut reports, &before, &it.model.state);
-    assert_eq!(NODES.map(|node| reports[&node].mounted_in.is_some()), [true, true, false]);
+    it.model.state.version = version::MANAGED_CEPH;
+    let before = it.model.state.ceph.clone();
+    it.lose_briefly(NODES[2]);
+    assert_eq!(it.model.state.ceph, before);
 }
 
 #[test]
@@ -455,7 +507,7 @@ fn a_host_whose_ceph_may_not_fit_gets_no_monitor() {
         };
         assert_eq!(it.seen.check_release(&report).is_ok(), gets_monitor || release.is_none());
         let reports = Reports::from([(NODES[2], report)]);
-        let (change, _) = it.watch.round(&it.model.state, &reports, Some(&it.seen), it.model.now);
+        let (change, _) = it.judge(0, &reports);
         let Some(ManagedChange::Note { hosts, .. }) = change else { panic!("nothing is noted") };
         assert_eq!(hosts[2].is_monitor, gets_monitor);
     }
@@ -471,7 +523,7 @@ fn a_chosen_monitor_is_dropped_if_it_can_no_longer_join() {
         }
         let report = HostReport { address: "a".into(), release: Some(16), ..HostReport::default() };
         let reports = Reports::from([(NODES[2], report)]);
-        let (change, _) = it.watch.round(&it.model.state, &reports, Some(&it.seen), it.model.now);
+        let (change, _) = it.judge(0, &reports);
         let Some(ManagedChange::Note { hosts, .. }) = change else { panic!("nothing is noted") };
         assert_eq!(hosts[2].is_monitor, has_joined);
     }

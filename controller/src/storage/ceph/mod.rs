@@ -7,12 +7,13 @@ mod maps;
 pub mod service;
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bellwether_core::command::Change;
-use bellwether_core::storage::ceph::health::{Watch, drop_outdated_mounts};
+use bellwether_core::storage::ceph::health::Watch;
 use bellwether_core::storage::ceph::keys::{
     KeyChanges, initial_keys_for, key_changes, needs_shared_keys,
 };
@@ -31,7 +32,7 @@ use self::commands::Monitors;
 use self::keys::Keys;
 use crate::base::error::Error;
 
-use crate::base::agents::{why, within};
+use crate::base::agents::{is_unknown, why, within};
 use crate::base::commit::{commit, confirm};
 use crate::base::controller::Controller;
 use crate::base::links::Use;
@@ -40,9 +41,12 @@ use crate::base::pace::Changes;
 /// The results of the leader's last round.
 #[derive(Clone, Default)]
 struct Latest {
-    reports: BTreeMap<NodeId, v1::CephHostReport>,
+    answers: Answers,
     seen: Option<Snapshot>,
 }
+
+/// Each online node's report, or why it gave none.
+type Answers = BTreeMap<NodeId, Result<v1::CephHostReport, Error>>;
 
 #[derive(Default)]
 struct Shared(Mutex<Latest>);
@@ -53,34 +57,40 @@ impl Latest {
     }
 
     fn disks(&self, node: NodeId) -> impl Iterator<Item = &v1::ReservedDevice> {
-        self.reports.get(&node).into_iter().flat_map(|it| &it.disks)
+        self.answers.get(&node).into_iter().flatten().flat_map(|it| &it.disks)
     }
 
     fn host_reports(&self) -> Reports {
-        let report = |it: &v1::CephHostReport| {
-            let disks = it.disks.iter().filter(|it| !it.problem.is_empty());
-            HostReport {
-                // Every agent names its boot.
-                is_unanswered: it.boot_id.is_empty(),
-                address: it
-                    .address
-                    .parse::<std::net::IpAddr>()
-                    .map(|it| it.to_string())
-                    .unwrap_or_default(),
-                can_run_monitor: it.can_run_monitor,
-                release: it.release,
-                has_own_key: it.has_own_key,
-                has_left_shared_key: it.has_left_shared_key,
-                has_disks: !it.disks.is_empty(),
-                mounted_in: if it.is_mounted { it.boot_id.parse().ok() } else { None },
-                problems: disks
-                    .map(|it| format!("{}: {}", it.device, it.problem))
-                    .chain(it.problems.clone())
-                    .collect(),
-                unseen: it.unseen.iter().copied().map(NodeId).collect(),
-            }
-        };
-        self.reports.iter().map(|(node, it)| (*node, report(it))).collect()
+        self.answers.iter().map(|(node, answer)| (*node, host_report(answer))).collect()
+    }
+}
+
+fn host_report(answer: &Result<v1::CephHostReport, Error>) -> HostReport {
+    let report = match answer {
+        Ok(report) => report,
+        Err(error) => {
+            return HostReport {
+                is_unanswered: is_unknown(error.kind()),
+                problems: vec![why(error).into()],
+                ..HostReport::default()
+            };
+        }
+    };
+    let disks = report.disks.iter().filter(|it| !it.problem.is_empty());
+    HostReport {
+        is_unanswered: false,
+        address: report.address.parse::<IpAddr>().map(|it| it.to_string()).unwrap_or_default(),
+        can_run_monitor: report.can_run_monitor,
+        release: report.release,
+        has_own_key: report.has_own_key,
+        has_left_shared_key: report.has_left_shared_key,
+        has_disks: !report.disks.is_empty(),
+        mounted_in: if report.is_mounted { report.boot_id.parse().ok() } else { None },
+        problems: disks
+            .map(|it| format!("{}: {}", it.device, it.problem))
+            .chain(report.problems.clone())
+            .collect(),
+        unseen: report.unseen.iter().copied().map(NodeId).collect(),
     }
 }
 
@@ -153,7 +163,7 @@ async fn round(
     watch: &mut Watch,
     keys: &mut Keys,
 ) -> Result<(), Error> {
-    let reports = configure_all(controller, ceph, keys).await?;
+    let answers = configure_all(controller, ceph, keys).await?;
     // Read Ceph after the nodes, so that its maps are at least as new as their boots.
     let read = Monitors::read(controller)
         .await
@@ -161,11 +171,11 @@ async fn round(
     let (monitors, seen) = read.ok().unzip();
     controller.observed().evictions.awaited =
         seen.as_ref().map(Snapshot::awaited).unwrap_or_default();
-    let latest = Latest { reports, seen };
+    let latest = Latest { answers, seen };
     let (change, orders) = {
-        let (state, mut reports) = (controller.state(), latest.host_reports());
-        drop_outdated_mounts(&mut reports, &ceph.health, &state);
-        watch.round(&state, &reports, latest.seen.as_ref(), controller.clock.now_ms())
+        let (state, reports) = (controller.state(), latest.host_reports());
+        let now = controller.clock.now_ms();
+        watch.round(&state, ceph.health.losses, &reports, latest.seen.as_ref(), now)
     };
     *controller.part::<Shared>().0.lock() = latest;
     if let Some(change) = change {
@@ -204,7 +214,7 @@ async fn configure_all(
     controller: &Controller,
     ceph: &ManagedCeph,
     keys: &Keys,
-) -> Result<BTreeMap<NodeId, v1::CephHostReport>, Error> {
+) -> Result<Answers, Error> {
     let peer = |it: &CephHost| v1::CephPeer {
         node: it.node.0,
         address: it.address.clone(),
@@ -227,7 +237,7 @@ async fn configure_all(
             config.host_key = key.to_owned();
             config.admin_key = keys.of(ADMIN_USER).unwrap_or_default().to_owned();
         }
-        calls.push(configure(controller, node, config, keys));
+        calls.push(async move { (node, configure(controller, node, config, keys).await) });
     }
     Ok(join_all(calls).await.into_iter().collect())
 }
@@ -237,17 +247,46 @@ async fn configure(
     node: NodeId,
     config: v1::CephConfig,
     keys: &Keys,
-) -> (NodeId, v1::CephHostReport) {
-    let is_too_old =
-        needs_shared_keys(&controller.state(), node) && keys.is_known_to_lack(SHARED_MOUNT_USER);
-    let call = async {
-        if is_too_old {
-            return Err(Error::refused("the agent is too old for Ceph's keys; upgrade it"));
+) -> Result<v1::CephHostReport, Error> {
+    if needs_shared_keys(&controller.state(), node) && keys.is_known_to_lack(SHARED_MOUNT_USER) {
+        return Err(Error::refused("the agent is too old for Ceph's keys; upgrade it"));
+    }
+    let request = within(call_timeout(controller), config);
+    Ok(agent(controller, node)?.configure_ceph(request).await?.into_inner())
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::TcpListener;
+    use tonic::Status;
+
+    use super::*;
+
+    /// Calls a port whose listener never accepts, or is closed.
+    async fn failed_call(is_listening: bool) -> Result<v1::CephHostReport, Error> {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = format!("http://{}", listener.local_addr().unwrap());
+        let _kept = is_listening.then_some(listener);
+        let mut agent =
+            HostManagedCephClient::new(Channel::from_shared(address).unwrap().connect_lazy());
+        let request = within(Duration::from_millis(50), v1::CephConfig::default());
+        Ok(agent.configure_ceph(request).await?.into_inner())
+    }
+
+    #[tokio::test]
+    async fn a_timeout_or_a_lost_connection_is_no_answer() {
+        for is_listening in [true, false] {
+            let answer = failed_call(is_listening).await;
+            assert!(host_report(&answer).is_unanswered, "{answer:?}");
         }
-        let request = within(call_timeout(controller), config);
-        Ok(agent(controller, node)?.configure_ceph(request).await?.into_inner())
-    };
-    let failed =
-        |error| v1::CephHostReport { problems: vec![why(&error).into()], ..Default::default() };
-    (node, call.await.unwrap_or_else(failed))
+    }
+
+    #[test]
+    fn a_refusal_is_an_answer_without_a_mount() {
+        for error in [Error::refused("too old"), Status::internal("cannot write").into()] {
+            let expected =
+                HostReport { problems: vec![error.message().into()], ..HostReport::default() };
+            assert_eq!(host_report(&Err(error)), expected);
+        }
+    }
 }

@@ -91,7 +91,7 @@ async fn used_disks(controller: &Controller) -> Vec<v1::CephDisk> {
     let (latest, state) = (Latest::of(controller), controller.state());
     let mut all: BTreeMap<(NodeId, &str), v1::CephDisk> = BTreeMap::new();
     for (node, disk) in
-        latest.reports.iter().flat_map(|(node, it)| it.disks.iter().map(|disk| (*node, disk)))
+        latest.answers.keys().flat_map(|node| latest.disks(*node).map(|disk| (*node, disk)))
     {
         let row = all.entry((node, &disk.uuid)).or_default();
         (row.device, row.detail) = (disk.device.clone(), disk.problem.clone());

@@ -30,7 +30,8 @@ impl State {
                 ceph.retired.insert(node)
             }
             (ManagedChange::Retire { node, .. }, Some(ceph)) => ceph.retired.remove(&node),
-            (ManagedChange::Note { is_new, hosts, health }, Some(ceph)) => {
+            (ManagedChange::Note { is_new, hosts, mut health }, Some(ceph)) => {
+                drop_outdated_mounts(&mut health, &ceph.health);
                 let event = event(&ceph.health, &health);
                 ceph.is_new &= is_new;
                 ceph.hosts = hosts;
@@ -57,9 +58,20 @@ impl State {
             && let Some(ceph) = &mut self.ceph
         {
             ceph.health.mounted.retain(|it| it.0 != node);
-            ceph.health.silent.retain(|it| it.0 != node);
+            ceph.health.unconfirmed.retain(|it| it.0 != node);
+            ceph.health.losses += 1;
         }
     }
+}
+
+/// Lets a round add no mount if a node was lost or evicted after its start. Its reports may be older than that.
+fn drop_outdated_mounts(noted: &mut Health, current: &Health) {
+    if noted.losses == current.losses {
+        return;
+    }
+    noted.mounted.retain(|it| current.mounted.contains(it));
+    noted.unconfirmed.retain(|it| current.mounted.contains(it) || current.unconfirmed.contains(it));
+    noted.losses = current.losses;
 }
 
 fn event(old: &Health, new: &Health) -> Option<(Level, String)> {

@@ -31,7 +31,7 @@ impl Health {
     /// Whether a node had Ceph mounted when it last answered in its present boot.
     pub(crate) fn was_last_mounted_on(&self, node: &Node) -> bool {
         self.is_mounted_on(node)
-            || node.boot_id.is_some_and(|boot| self.silent.contains(&(node.id, boot)))
+            || node.boot_id.is_some_and(|boot| self.unconfirmed.contains(&(node.id, boot)))
     }
 }
 

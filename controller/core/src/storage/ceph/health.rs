@@ -89,10 +89,11 @@ struct Evidence<'a> {
 }
 
 impl Watch {
-    /// `seen` is `None` if the monitors do not answer.
+    /// `losses` is `Health::losses` from before the nodes were asked. `seen` is `None` if the monitors do not answer.
     pub fn round(
         &mut self,
         state: &State,
+        losses: u64,
         reports: &Reports,
         seen: Option<&Snapshot>,
         now: u64,
@@ -112,28 +113,29 @@ impl Watch {
             let old = ceph.health.clone();
             health = if old.condition == CephCondition::Healthy {
                 // Until the maps have settled, a new mount counts only for placement.
-                let (mounted, new): (Vec<_>, Vec<_>) =
+                let (mounted, unsettled): (Vec<_>, Vec<_>) =
                     health.mounted.into_iter().partition(|it| old.mounted.contains(it));
                 if state.version >= version::PLACEMENT_AWAITS_CEPH {
-                    health.silent.extend(new);
-                    health.silent.sort_unstable_by_key(|it| it.0);
+                    health.unconfirmed.extend(unsettled);
+                    health.unconfirmed.sort_unstable_by_key(|it| it.0);
                 }
                 Health {
                     mounted,
-                    silent: health.silent,
+                    unconfirmed: health.unconfirmed,
                     serving: &old.serving | &health.serving,
                     copies: old.copies.min(health.copies),
                     needed: &old.needed | &health.needed,
                     ..old
                 }
             } else {
-                let Health { serving, mounted, silent, .. } = health;
-                Health { serving, mounted, silent, ..old }
+                let Health { serving, mounted, unconfirmed, .. } = health;
+                Health { serving, mounted, unconfirmed, ..old }
             };
         }
         let is_new = ceph.is_new && seen.is_none();
         let has_changed = (is_new, &hosts, &health) != (ceph.is_new, &ceph.hosts, &ceph.health);
         let orders = seen.map(|it| plan::orders(state, it, is_settled)).unwrap_or_default();
+        health.losses = losses;
         let change =
             if has_changed { Some(ManagedChange::Note { is_new, hosts, health }) } else { None };
         (change, orders)
@@ -201,19 +203,8 @@ impl Watch {
                 .filter(|node| whole.is_none_or(|it| needs(it, *node)))
                 .collect(),
             serving,
-            silent: silent_mounts(state, old, reports),
-        }
-    }
-}
-
-/// Ignores the reported mounts of the nodes that were lost or evicted during a round, which began with the health
-/// `before`. Their reports may be older than that.
-pub fn drop_outdated_mounts(reports: &mut Reports, before: &Health, state: &State) {
-    let Some(ceph) = &state.ceph else { return };
-    for (id, report) in reports {
-        let Some(node) = state.nodes.get(id) else { continue };
-        if before.was_last_mounted_on(node) && !ceph.health.was_last_mounted_on(node) {
-            report.mounted_in = None;
+            unconfirmed: silent_mounts(state, old, reports),
+            losses: old.losses,
         }
     }
 }

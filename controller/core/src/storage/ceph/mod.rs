@@ -86,7 +86,9 @@ pub struct Health {
     pub needed: BTreeSet<NodeId>,
     /// The mounts of nodes that did not answer in the last round, and new ones while the maps settle. They count for
     /// placement, and never for redundancy.
-    pub silent: Vec<(NodeId, BootId)>,
+    pub unconfirmed: Vec<(NodeId, BootId)>,
+    /// How often a node was lost or evicted before the round that found this health began.
+    pub losses: u64,
 }
 
 impl Health {

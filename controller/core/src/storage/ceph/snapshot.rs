@@ -175,7 +175,7 @@ impl Snapshot {
 /// The report of an online node.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct HostReport {
-    /// The call to the node has failed, and only `problems` is set.
+    /// The call has timed out or its connection has failed, and only `problems` is set. A refusal is an answer.
     pub is_unanswered: bool,
     pub address: String,
     pub can_run_monitor: bool,
