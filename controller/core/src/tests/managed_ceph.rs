@@ -408,6 +408,38 @@ fn a_note_that_is_committed_after_a_loss_does_not_count_that_host() {
 }
 
 #[test]
+fn the_loss_of_a_host_during_a_round_keeps_no_vms_from_another() {
+    for answers_again in [true, false] {
+        let mut it = Cluster::awaiting_mounts();
+        it.silent = [NODES[0]].into();
+        it.rounds(1);
+        if answers_again {
+            it.silent.clear();
+        }
+        let (losses, reports) = (it.health().losses, it.reports());
+        it.lose_briefly(NODES[2]);
+        let note = it.judge(losses, &reports).0.unwrap();
+        it.model.apply(Change::ManagedCeph(note));
+        assert_eq!(NODES.map(|node| it.gets_vms(node)), [true, true, false]);
+        assert_eq!(it.health().losses, losses + 1);
+    }
+}
+
+#[test]
+fn ceph_is_not_announced_as_healthy_while_a_host_is_lost() {
+    let mut it = Cluster::awaiting_mounts();
+    it.seen.data = Data::LacksCopies;
+    it.rounds(1);
+    it.seen.data = Data::Complete;
+    let note = it.judge(it.health().losses, &it.reports()).0.unwrap();
+    let boot_id = it.model.state.nodes[&NODES[2]].boot_id.unwrap();
+    it.model.apply(Change::NodeUnknown { node: NODES[2], boot_id, last_contact: None });
+    it.model.apply(Change::ManagedCeph(note));
+    let text = &it.model.state.events.iter().last().unwrap().text;
+    assert!(text.starts_with("Ceph is degraded") && text.contains("is not online"), "{text}");
+}
+
+#[test]
 fn a_loss_leaves_the_health_of_an_older_cluster_version_unchanged() {
     let mut it = Cluster::with(3);
     it.model.state.version = version::MANAGED_CEPH;

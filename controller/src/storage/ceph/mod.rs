@@ -70,7 +70,7 @@ fn host_report(answer: &Result<v1::CephHostReport, Error>) -> HostReport {
         Ok(report) => report,
         Err(error) => {
             return HostReport {
-                is_unanswered: is_unknown(error.kind()),
+                is_unanswered: is_unknown(error.kind()) || error.is_connection_failure(),
                 problems: vec![why(error).into()],
                 ..HostReport::default()
             };
@@ -279,6 +279,13 @@ mod tests {
             let answer = failed_call(is_listening).await;
             assert!(host_report(&answer).is_unanswered, "{answer:?}");
         }
+    }
+
+    #[test]
+    fn a_reset_stream_is_no_answer() {
+        let mut reset = Status::internal("h2 protocol error");
+        reset.set_source(Arc::new(std::io::Error::other("reset")));
+        assert!(host_report(&Err(reset.into())).is_unanswered);
     }
 
     #[test]

@@ -32,23 +32,39 @@ impl State {
             (ManagedChange::Retire { node, .. }, Some(ceph)) => ceph.retired.remove(&node),
             (ManagedChange::Note { is_new, hosts, mut health }, Some(ceph)) => {
                 drop_outdated_mounts(&mut health, &ceph.health);
-                let event = event(&ceph.health, &health);
+                let is_news = is_news(&ceph.health, &health);
                 ceph.is_new &= is_new;
                 ceph.hosts = hosts;
-                ceph.health = health;
-                if let Some((level, text)) = event {
-                    // An outage must not hide behind the loss of a host.
-                    let incident = if level == Level::Error {
-                        None
-                    } else {
-                        self.incident_behind_ceph().map(|it| it.id)
-                    };
-                    self.event(at, level, EventSubject::incident(incident), text);
+                let old = std::mem::replace(&mut ceph.health, health);
+                if is_news {
+                    self.announce_ceph_health(at, &old);
                 }
                 true
             }
         };
         if is_changed { Outcome::Done } else { Outcome::Unchanged }
+    }
+
+    fn announce_ceph_health(&mut self, at: u64, old: &Health) {
+        let Some((level, text)) = self.ceph_health_to_announce().and_then(|it| event(old, &it))
+        else {
+            return;
+        };
+        // An outage must not hide behind the loss of a host.
+        let incident =
+            if level == Level::Error { None } else { self.incident_behind_ceph().map(|it| it.id) };
+        self.event(at, level, EventSubject::incident(incident), text);
+    }
+
+    /// Ceph notices a lost host later than the cluster does, and may be healthy by its own maps until then.
+    fn ceph_health_to_announce(&self) -> Option<Health> {
+        let noted = &self.ceph.as_ref()?.health;
+        let is_lost = |node: &NodeId| self.nodes.get(node).is_some_and(|it| !it.is_online());
+        if self.version >= version::PLACEMENT_AWAITS_CEPH && noted.serving.iter().any(is_lost) {
+            self.current_ceph_health()
+        } else {
+            Some(noted.clone())
+        }
     }
 
     /// Makes a node that was unreachable or evicted report its mount again. It may be back before the leader's next
@@ -69,20 +85,24 @@ fn drop_outdated_mounts(noted: &mut Health, current: &Health) {
     if noted.losses == current.losses {
         return;
     }
-    noted.mounted.retain(|it| current.mounted.contains(it));
+    let added = noted.mounted.extract_if(.., |it| !current.mounted.contains(it));
+    noted.unconfirmed.extend(added);
     noted.unconfirmed.retain(|it| current.mounted.contains(it) || current.unconfirmed.contains(it));
+    noted.unconfirmed.sort_unstable_by_key(|it| it.0);
     noted.losses = current.losses;
 }
 
-fn event(old: &Health, new: &Health) -> Option<(Level, String)> {
+fn is_news(old: &Health, new: &Health) -> bool {
     let is_routine = old.condition.serves() && new.condition == CephCondition::Degraded;
-    let is_news = (!is_routine
-        && (old.condition, old.redundancy()) != (new.condition, new.redundancy()))
+    (!is_routine && (old.condition, old.redundancy()) != (new.condition, new.redundancy()))
         || new.copies < old.copies
         || new
             .problems
             .iter()
-            .any(|it| !old.problems.contains(it) && !ROUTINE.contains(&it.as_str()));
+            .any(|it| !old.problems.contains(it) && !ROUTINE.contains(&it.as_str()))
+}
+
+fn event(old: &Health, new: &Health) -> Option<(Level, String)> {
     let level = match new.condition {
         CephCondition::Starting => return None,
         CephCondition::Healthy if new.problems.is_empty() && new.copies >= old.copies => {
@@ -91,8 +111,5 @@ fn event(old: &Health, new: &Health) -> Option<(Level, String)> {
         CephCondition::Healthy | CephCondition::Degraded => Level::Warn,
         CephCondition::Full | CephCondition::Unavailable => Level::Error,
     };
-    if !is_news {
-        return None;
-    }
     Some((level, format!("{}. Redundancy: {}", new.summary(), new.redundancy())))
 }

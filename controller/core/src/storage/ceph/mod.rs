@@ -87,7 +87,7 @@ pub struct Health {
     /// The mounts of nodes that did not answer in the last round, and new ones while the maps settle. They count for
     /// placement, and never for redundancy.
     pub unconfirmed: Vec<(NodeId, BootId)>,
-    /// How often a node was lost or evicted before the round that found this health began.
+    /// How often a node was lost or evicted. A note has the count from the start of its round.
     pub losses: u64,
 }
 
