@@ -33,6 +33,7 @@ mod dr_recovery;
 mod emulation;
 mod encryption;
 mod field_errors;
+mod flood;
 mod graceful;
 mod guest_restarts;
 mod handover;

@@ -55,6 +55,7 @@ const SLOW_TESTS: &str = "\
     | test(standby::a_guest_that_outruns_its_standby_is_slowed_or_loses_it_loudly) \
     | test(standby::a_replicated_vm_is_taken_over_at_both_sites) \
     | test(backup_files::) \
+    | test(flood::) \
     | test(source_vm_guests::a_linux_guest) \
     | test(/^guest_jobs::(a_labelled_rule|virt_v2v)/) \
     | test(browser::the_console_copes_with_1000_vms) \
