@@ -3,7 +3,7 @@
 use bellwether_claim::record::{self, ClaimRecord, SLOT_OFFSETS, Slot};
 use bellwether_types::{Epoch, Handover, VmId};
 
-use super::{LOCK_SLICE, Locks, Vmm, io, status};
+use super::{Hold, LOCK_SLICE, Locks, Phase, Vmm, io, status};
 use crate::kernel::{MS, Nanos, ProcId};
 use crate::storage::IoError;
 use crate::wire::{Code, Status, claim_path};
@@ -180,9 +180,18 @@ impl Vmm {
         match written {
             Ok(()) => self.state.borrow_mut().written_ns = begun_ns,
             Err(IoError::Denied) => self.note_shut_out(),
+            // A guest that is paused writes nothing, so only the claim shows that the server has revoked the locks.
+            Err(IoError::Eio) if storage.is_network() && self.is_paused_by_administrator() => {
+                self.state.borrow_mut().is_revoked = true;
+            }
             Err(_) => {}
         }
         written.map_err(io)
+    }
+
+    fn is_paused_by_administrator(&self) -> bool {
+        let state = self.state.borrow();
+        state.phase == Phase::Running && state.holds.contains(&Hold::Administrator)
     }
 
     /// Raises the claim's epoch without releasing the lock.
