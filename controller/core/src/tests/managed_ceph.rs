@@ -437,6 +437,13 @@ fn ceph_is_not_announced_as_healthy_while_a_host_is_lost() {
     it.model.apply(Change::ManagedCeph(note));
     let text = &it.model.state.events.iter().last().unwrap().text;
     assert!(text.starts_with("Ceph is degraded") && text.contains("is not online"), "{text}");
+
+    it.rounds(1);
+    assert!(it.judge(it.health().losses, &it.reports()).0.is_none(), "a round repeats its note");
+    it.model.apply(Change::NodeOnline { node: NODES[2], boot_id });
+    it.rounds(1);
+    let text = &it.model.state.events.iter().last().unwrap().text;
+    assert!(text.starts_with("Ceph is healthy"), "{text}");
 }
 
 #[test]

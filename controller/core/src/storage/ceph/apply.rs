@@ -10,7 +10,11 @@ use crate::state::{Level, State};
 use crate::version;
 
 impl State {
-    pub(crate) fn change_managed_ceph(&mut self, at: u64, change: ManagedChange) -> Outcome {
+    pub(crate) fn change_managed_ceph(&mut self, at: u64, mut change: ManagedChange) -> Outcome {
+        // A host may have been lost since the round.
+        if let ManagedChange::Note { health, .. } = &mut change {
+            self.count_lost_ceph_host(health);
+        }
         let is_changed = match (change, &mut self.ceph) {
             (ManagedChange::Create { fsid, keys, path, network }, None) => {
                 self.ceph = Some(ManagedCeph {
@@ -46,8 +50,7 @@ impl State {
     }
 
     fn announce_ceph_health(&mut self, at: u64, old: &Health) {
-        let Some((level, text)) = self.ceph_health_to_announce().and_then(|it| event(old, &it))
-        else {
+        let Some((level, text)) = self.ceph.as_ref().and_then(|it| event(old, &it.health)) else {
             return;
         };
         // An outage must not hide behind the loss of a host.
@@ -56,14 +59,15 @@ impl State {
         self.event(at, level, EventSubject::incident(incident), text);
     }
 
-    /// Ceph notices a lost host later than the cluster does, and may be healthy by its own maps until then.
-    fn ceph_health_to_announce(&self) -> Option<Health> {
-        let noted = &self.ceph.as_ref()?.health;
-        let is_lost = |node: &NodeId| self.nodes.get(node).is_some_and(|it| !it.is_online());
-        if self.version >= version::PLACEMENT_AWAITS_CEPH && noted.serving.iter().any(is_lost) {
-            self.current_ceph_health()
-        } else {
-            Some(noted.clone())
+    /// Lowers a healthy verdict to degraded, if it would be announced while a host is lost. Ceph notices a lost host
+    /// later than the cluster does. The lowered verdict is stored, so that the host's return is announced too.
+    pub(super) fn count_lost_ceph_host(&self, new: &mut Health) {
+        let is_lost = |node: &&NodeId| self.nodes.get(node).is_some_and(|it| !it.is_online());
+        if self.version >= version::PLACEMENT_AWAITS_CEPH
+            && self.ceph.as_ref().is_some_and(|it| is_news(&it.health, new))
+            && let Some(node) = new.serving.iter().find(is_lost).copied()
+        {
+            self.degrade_for_absence(new, node);
         }
     }
 

@@ -110,16 +110,20 @@ impl State {
     /// The health to show and to rely on. The last round's verdict counts only if no host has gone down since.
     pub fn current_ceph_health(&self) -> Option<Health> {
         let mut health = self.ceph_health()?.clone();
-        let absent = health.serving.iter().find(|it| !self.has_ceph(**it));
-        if let Some(node) = absent
-            && health.condition == CephCondition::Healthy
-        {
-            let name = self.node_name(*node);
+        if let Some(node) = health.serving.iter().copied().find(|it| !self.has_ceph(*it)) {
+            self.degrade_for_absence(&mut health, node);
+        }
+        Some(health)
+    }
+
+    /// Lowers a healthy verdict to degraded, because this host is absent.
+    pub(super) fn degrade_for_absence(&self, health: &mut Health, node: NodeId) {
+        if health.condition == CephCondition::Healthy {
+            let name = self.node_name(node);
             health.problems.insert(0, format!("{name} is not online, or has not mounted Ceph yet"));
             health.condition = CephCondition::Degraded;
             health.needed = health.serving.clone();
         }
-        Some(health)
     }
 
     /// Checks that Ceph has all its copies and daemons.

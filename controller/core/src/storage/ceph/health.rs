@@ -132,6 +132,7 @@ impl Watch {
                 Health { serving, mounted, unconfirmed, ..old }
             };
         }
+        state.count_lost_ceph_host(&mut health);
         let is_new = ceph.is_new && seen.is_none();
         let has_changed = (is_new, &hosts, &health) != (ceph.is_new, &ceph.hosts, &ceph.health);
         let orders = seen.map(|it| plan::orders(state, it, is_settled)).unwrap_or_default();
