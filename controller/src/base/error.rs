@@ -168,6 +168,14 @@ impl Error {
         std::error::Error::source(self).is_some()
     }
 
+    /// Whether the call got no answer from a process that serves it: the connection has failed, the time ran out, or the
+    /// controller is not the leader.
+    pub fn is_unanswered(&self) -> bool {
+        use ErrorKind::{Cancelled, TimedOut, Unavailable, Unknown};
+        matches!(self.kind(), Unavailable | Unknown | Cancelled | TimedOut)
+            || self.is_connection_failure()
+    }
+
     /// How far the failed call got.
     pub fn call_failure(&self) -> CallFailure {
         CallFailure::of(&self.to_status())

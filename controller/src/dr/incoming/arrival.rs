@@ -476,7 +476,7 @@ async fn request_switchover(
             _ = task.cancellation() => return Ok(None),
         };
         // The call has no deadline, so that code is the owner's own answer.
-        if next.as_ref().is_err_and(|it| link::is_broken(it) && it.kind() != ErrorKind::TimedOut) {
+        if next.as_ref().is_err_and(|it| it.is_unanswered() && it.kind() != ErrorKind::TimedOut) {
             *interrupted = Some(Instant::now());
         }
         let Some(next) = next.map_err(failed)? else { break };

@@ -205,7 +205,7 @@ pub(super) async fn first_answer<T>(
     while let Some((address, result)) = pending.next().await {
         match result.unwrap_or_else(|_| Err(no_answer())) {
             Ok(answer) => return Ok(answer),
-            Err(error) if is_broken(&error) => {
+            Err(error) if error.is_unanswered() => {
                 problems.push(format!("{address}: {}", cause(&error)));
             }
             Err(error) => refusal = Some(error),
@@ -223,13 +223,6 @@ fn no_answer() -> Error {
     Error::timed_out(format!("no answer within {} s", CALL_TIMEOUT.as_secs()))
 }
 
-/// Whether the connection has failed, or leads to a controller that is not the leader.
-pub fn is_broken(error: &Error) -> bool {
-    use ErrorKind::{Cancelled, TimedOut, Unavailable, Unknown};
-    matches!(error.kind(), Unavailable | Unknown | Cancelled | TimedOut)
-        || error.is_connection_failure()
-}
-
 fn cause(error: &Error) -> String {
     excerpt(&error.reason())
 }
@@ -237,7 +230,7 @@ fn cause(error: &Error) -> String {
 /// Adds the site's name to an error, and replaces any kind that a client would mistake for a failure of this cluster.
 pub(super) fn named(site: &str, error: &Error) -> Error {
     let kind = match error.kind() {
-        _ if is_broken(error) => ErrorKind::Aborted,
+        _ if error.is_unanswered() => ErrorKind::Aborted,
         ErrorKind::Unauthenticated | ErrorKind::Denied => ErrorKind::Refused,
         kind => kind,
     };
@@ -250,7 +243,7 @@ pub(super) fn named(site: &str, error: &Error) -> Error {
 
 /// Records a failed call, and returns the error to pass on. The error is ABORTED if the call's outcome is unknown.
 pub fn failed(controller: &Arc<Controller>, site: ClusterId, error: &Error) -> Error {
-    if is_broken(error) || error.kind() == ErrorKind::Unauthenticated {
+    if error.is_unanswered() || error.kind() == ErrorKind::Unauthenticated {
         peer(controller, site).known.lock().is_suspect = true;
     }
     named(&controller.state().site_name(site), error)

@@ -33,7 +33,7 @@ use tokio::time::{Interval, MissedTickBehavior};
 use crate::base::controller::Controller;
 
 pub use connection::{
-    MESSAGE_LEN_MAX, admit, bulk, client, cluster_version, contact, failed, is_broken, note_call,
+    MESSAGE_LEN_MAX, admit, bulk, client, cluster_version, contact, failed, note_call,
 };
 pub use doubt::{PresenceService, doubt_if_down, has_working_leader, note_heartbeat, watch_quorum};
 pub use lease::{accept_witness, ask_witness, set_witness, withhold_grants};

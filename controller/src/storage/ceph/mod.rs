@@ -32,7 +32,7 @@ use self::commands::Monitors;
 use self::keys::Keys;
 use crate::base::error::Error;
 
-use crate::base::agents::{is_unknown, why, within};
+use crate::base::agents::{why, within};
 use crate::base::commit::{commit, confirm};
 use crate::base::controller::Controller;
 use crate::base::links::Use;
@@ -70,7 +70,7 @@ fn host_report(answer: &Result<v1::CephHostReport, Error>) -> HostReport {
         Ok(report) => report,
         Err(error) => {
             return HostReport {
-                is_unanswered: is_unknown(error.kind()) || error.is_connection_failure(),
+                is_unanswered: error.is_unanswered(),
                 problems: vec![why(error).into()],
                 ..HostReport::default()
             };
