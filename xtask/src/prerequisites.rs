@@ -3,10 +3,11 @@
 //! Rust's test harness cannot skip a test at run time. So such a test is marked `#[ignore = "needs WHAT"]`, and
 //! fails if it is run where that is missing. This module finds these tests, and says which can run here.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::process::{Command, Stdio};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 
 use self::Probe::{RealKvm, Shell};
 use crate::command::{output, root};
@@ -28,6 +29,7 @@ enum Probe {
     RealKvm,
 }
 
+const CGROUP_V1: &str = "root and cgroup v1";
 const VLAN_FILTERING: &str = "a kernel with VLAN filtering";
 
 static PREREQUISITES: [Prerequisite; 15] = [
@@ -75,9 +77,13 @@ static PREREQUISITES: [Prerequisite; 15] = [
     },
     Prerequisite {
         name: "loop devices and XFS",
-        probe: Shell("test -w \"$(losetup --find)\" && grep -qw xfs /proc/filesystems"),
+        // The mount fails, but makes the kernel load its module.
+        probe: Shell(
+            "unshare --mount mount -t xfs /dev/null /tmp; \
+                test -w \"$(losetup --find)\" && grep -qw xfs /proc/filesystems",
+        ),
     },
-    Prerequisite { name: "root and cgroup v1", probe: Shell("test -w /sys/fs/cgroup/pids/tasks") },
+    Prerequisite { name: CGROUP_V1, probe: Shell("test -w /sys/fs/cgroup/pids/tasks") },
     Prerequisite {
         name: "guestfish with libguestfs-xfs",
         probe: Shell("command -v guestfish && test -x /sbin/mkfs.xfs && ls /boot/vmlinuz-*"),
@@ -106,6 +112,12 @@ impl Prerequisite {
 
     pub fn is_vlan_filtering(&self) -> bool {
         self.name == VLAN_FILTERING
+    }
+
+    /// Whether a part passes without the tests that need this. Parts in the lab run those of KVM and VLANs, and current
+    /// distributions do not mount cgroup v1.
+    fn is_excused(&self) -> bool {
+        self.is_real_kvm() || self.is_vlan_filtering() || self.name == CGROUP_V1
     }
 
     fn is_met(&self) -> bool {
@@ -145,21 +157,41 @@ pub fn tests() -> Result<Vec<Test>> {
     Ok(tests)
 }
 
+/// An ignored test that does not run here.
+pub struct LeftOut {
+    pub name: String,
+    /// `None` for a test that is always ignored, such as a measurement.
+    pub lacks: Option<&'static Prerequisite>,
+}
+
 /// Of these ignored tests, returns those that cannot run here, and prints those that only lack a prerequisite.
-pub fn not_runnable(ignored: Vec<String>) -> Result<Vec<String>> {
+pub fn not_runnable(ignored: Vec<String>) -> Result<Vec<LeftOut>> {
     let met: Vec<&Prerequisite> = PREREQUISITES.iter().filter(|it| it.is_met()).collect();
     let marked = tests()?;
     let mut left_out = Vec::new();
     for name in ignored {
-        if let Some(needs) = needs_of(&marked, &name) {
+        let lacks = needs_of(&marked, &name);
+        if let Some(needs) = lacks {
             if met.contains(&needs) {
                 continue;
             }
             eprintln!("SKIPPED {name}: needs {}", needs.name);
         }
-        left_out.push(name);
+        left_out.push(LeftOut { name, lacks });
     }
     Ok(left_out)
+}
+
+/// Fails if a part of the full suite cannot count as passed without these tests.
+pub fn require_none_missing(left_out: &[LeftOut]) -> Result<()> {
+    let lacking = left_out.iter().filter_map(|test| test.lacks).filter(|it| !it.is_excused());
+    let names = Vec::from_iter(BTreeSet::from_iter(lacking.map(|it| it.name)));
+    ensure!(
+        names.is_empty(),
+        "tests were SKIPPED that need {}; provide that, and repeat the part",
+        names.join(", and ")
+    );
+    Ok(())
 }
 
 /// The prerequisite of the test with this full name.
@@ -199,6 +231,19 @@ mod tests {
     fn a_prerequisite_without_a_probe_is_an_error() {
         let error = tests_in("#[ignore = \"needs a tape drive\"]\nfn rewinds() {}").unwrap_err();
         assert!(error.to_string().contains("`a tape drive`"), "{error}");
+    }
+
+    #[test]
+    fn a_part_does_not_pass_if_it_skipped_a_test_for_a_missing_program() {
+        let without = |name: &str| {
+            let lacks = PREREQUISITES.iter().find(|it| it.name == name);
+            require_none_missing(&[LeftOut { name: "test".into(), lacks }])
+        };
+        for name in ["a measurement", "a real KVM", VLAN_FILTERING, CGROUP_V1] {
+            assert!(without(name).is_ok(), "{name}");
+        }
+        let error = without("the S3 server MinIO").unwrap_err().to_string();
+        assert!(error.contains("need the S3 server MinIO;"), "{error}");
     }
 
     #[test]

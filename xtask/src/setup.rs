@@ -17,11 +17,13 @@ use crate::{kvm, qemu};
 /// firmware, a boot loader and disk images for tests (acpica-tools, seabios, grub-common, grub-pc-bin,
 /// e2fsprogs, qemu-utils), and rustfmt and clippy (rustup). `cargo xtask test` and `verify` do this
 /// themselves. Debian has no S3 server, so where micromamba exists, it installs MinIO from conda-forge into
-/// target/minio. Without `minio` there or in PATH, the tests of S3 are skipped.
+/// target/minio. Without `minio` there or in PATH, the tests of S3 are skipped, and their parts of the full
+/// suite fail.
 ///
 /// Most of the parts `slow-*` also install guestfish, libguestfs-xfs and virt-v2v, which this
 /// command does not. They depend on QEMU and systemd. Where /boot has no kernel, Debian's is installed with
-/// them (linux-image-amd64). If that fails, the run prints a warning and continues.
+/// them (linux-image-amd64). If that fails, the part runs its other tests, and then fails. The part `crates`
+/// installs fence-agents.
 ///
 /// It prints which packages apt will install or upgrade, and never removes one. Where installing QEMU for
 /// `lab` or `linux-guest` would remove a package, QEMU is unpacked into <target>/qemu and runs from there.

@@ -19,6 +19,7 @@ pub use self::crates::{OneCrate, one_crate};
 use self::runner::Scope;
 pub use self::runner::{BROKEN_PROMISE, WITH_SERVERS};
 use crate::command::{cargo, guest_cargo, run};
+use crate::prerequisites::LeftOut;
 use crate::{cluster, kvm, setup, sim, verify, web};
 
 /// Set up, build, and run all tests.
@@ -37,7 +38,7 @@ pub struct Args {
     #[arg(long)]
     quick: bool,
     /// Run every part of the full suite, which takes hours. It continues after a failure, and ends with a summary.
-    /// Each pass on a clean checkout is recorded in tests/passed.txt
+    /// A part fails if a test lacks a program or a right. Each pass on a clean checkout is recorded in tests/passed.txt
     #[arg(long)]
     full: bool,
     /// With --full, run only the parts that have not passed at or after the commit given by --since
@@ -85,10 +86,9 @@ pub fn run_command(args: &Args) -> Result<()> {
     } else if args.full || !args.part.is_empty() {
         parts::run(&args.part, args.since.as_deref())
     } else if args.servers {
-        web::ensure_servers()?;
-        only(Scope::Servers)
+        only(Scope::Servers).map(drop)
     } else if args.quick {
-        only(Scope::Crates)
+        only(Scope::Crates).map(drop)
     } else {
         standard(args.lint)
     }
@@ -132,7 +132,8 @@ pub fn standard(lints: bool) -> Result<()> {
     Ok(())
 }
 
-fn only(scope: Scope) -> Result<()> {
+/// Runs the tests of one scope, and returns those that did not run.
+fn only(scope: Scope) -> Result<Vec<LeftOut>> {
     install(scope)?;
     build()?;
     if scope == Scope::Crates {
@@ -142,6 +143,9 @@ fn only(scope: Scope) -> Result<()> {
 }
 
 fn install(scope: Scope) -> Result<()> {
+    if scope == Scope::Servers {
+        web::ensure_servers()?;
+    }
     setup::ensure_test_packages()?;
     setup::ensure_cargo_tool(setup::NEXTEST)?;
     if matches!(scope, Scope::CephFaults | Scope::CephDisks | Scope::OtherCeph) {

@@ -47,7 +47,7 @@ pub fn one_crate(args: &OneCrate) -> Result<()> {
     if !text.contains(WITH_SERVERS) {
         filter += &format!(" - test({WITH_SERVERS})");
     }
-    runner::run_tests(&[&package, SAME_FEATURES, targets], &filter)
+    runner::run_tests(&[&package, SAME_FEATURES, targets], &filter).map(drop)
 }
 
 fn find(name: &str) -> Result<Member> {

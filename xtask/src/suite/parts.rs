@@ -11,7 +11,7 @@ use self::Work::{Simulator, Tests, Xtask};
 use super::record::{self, Pass, Platform, Record};
 use super::retry;
 use super::runner::Scope;
-use crate::{command, kvm, sim};
+use crate::{command, kvm, prerequisites, setup, sim};
 
 /// The time budget of a part. The summary points out each part that exceeds it.
 const PART_TIME_MAX: Duration = Duration::from_secs(25 * 60);
@@ -46,7 +46,7 @@ const PARTS: &[Part] = &[
     Part("slow-migrations", Here, Tests(Scope::SlowMigrations)),
     Part("slow-protection", Here, Tests(Scope::SlowProtection)),
     Part("slow-clusters", Here, Tests(Scope::SlowClusters)),
-    Part("servers", Here, Xtask(&["test --servers"])),
+    Part("servers", Here, Tests(Scope::Servers)),
     Part("managed-ceph", Here, Tests(Scope::OtherCeph)),
     Part("managed-ceph-faults", Here, Tests(Scope::CephFaults)),
     Part("managed-ceph-disks", Here, Tests(Scope::CephDisks)),
@@ -215,7 +215,12 @@ fn run_and_record(part: &Part, record: &Record) -> Result<()> {
 impl Work {
     fn run(&self, machine: Machine) -> Result<()> {
         match self {
-            Tests(scope) => super::only(*scope),
+            Tests(scope) => {
+                if *scope == Scope::Crates {
+                    setup::ensure(&[("/usr/sbin/fence_dummy", &["fence-agents"])])?;
+                }
+                prerequisites::require_none_missing(&super::only(*scope)?)
+            }
             Simulator { seeds } => sim::seeds_and_scenarios(*seeds),
             Xtask(lines) => {
                 let mut result = Ok(());

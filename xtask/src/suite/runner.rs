@@ -8,7 +8,8 @@ use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 
 use crate::command::{cargo_tool, output, root};
-use crate::{kvm, prerequisites, setup, sim};
+use crate::prerequisites::{self, LeftOut};
+use crate::{kvm, setup, sim};
 
 /// A cargo-nextest filter for the tests that only `--full` runs. Each takes up to a minute in CI, and the CPU-bound
 /// ones starve the cluster tests beside them.
@@ -144,10 +145,11 @@ impl Scope {
 }
 
 /// Runs the tests that match a cargo-nextest filter, including the ignored ones whose prerequisites this machine meets.
-/// `targets` are cargo's options that choose what is built.
-pub fn run_tests(targets: &[&str], filter: &str) -> Result<()> {
+/// `targets` are cargo's options that choose what is built. Returns the tests that did not run.
+pub fn run_tests(targets: &[&str], filter: &str) -> Result<Vec<LeftOut>> {
     let mut filter = format!("({filter})");
-    for name in prerequisites::not_runnable(ignored_tests(targets, &filter)?)? {
+    let left_out = prerequisites::not_runnable(ignored_tests(targets, &filter)?)?;
+    for LeftOut { name, .. } in &left_out {
         filter += &format!(" - test(={name})");
     }
     // Many tests mostly wait, so use more threads than CPUs.
@@ -163,7 +165,8 @@ pub fn run_tests(targets: &[&str], filter: &str) -> Result<()> {
     let report = sim::target()?.join("nextest/default/junit.xml");
     let report = fs::read_to_string(&report)
         .with_context(|| format!("read the tests' report {}", report.display()))?;
-    forgive_no_broken_promise(&report)
+    forgive_no_broken_promise(&report)?;
+    Ok(left_out)
 }
 
 fn nextest(verb: &str, targets: &[&str], filter: &str) -> Result<Command> {
