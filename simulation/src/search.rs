@@ -1,7 +1,7 @@
 //! Runs sets of seeds, and minimises a failing seed to the events that it needs.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Instant;
 
 use crate::coverage::Coverage;
@@ -153,10 +153,11 @@ impl Report {
 }
 
 /// Runs a set of seeds. Each seed runs on a single thread, so the number of threads affects only the speed.
+/// `progress` gets the number of finished seeds after each one.
 #[allow(clippy::disallowed_methods)]
-pub fn run_set(set: &Set) -> Report {
+pub fn run_set(set: &Set, progress: impl Fn(u64) + Sync) -> Report {
     let begun = Instant::now();
-    let stop = AtomicBool::new(false);
+    let (stop, finished) = (AtomicBool::new(false), AtomicU64::new(0));
     let work = |thread: u64| {
         let mut report = Report::default();
         let seeds = set.first..set.first.saturating_add(set.count);
@@ -180,6 +181,7 @@ pub fn run_set(set: &Set) -> Report {
                 result.verdict = second.verdict;
             }
             report.take(seed, &result);
+            progress(finished.fetch_add(1, Ordering::Relaxed) + 1);
             if set.stop && !report.failures.is_empty() {
                 stop.store(true, Ordering::Relaxed);
             }

@@ -1,5 +1,7 @@
 //! Tests of the simulator itself: it is deterministic, it can fail, and it reports the cause.
 
+use std::sync::atomic::{AtomicU64, Ordering};
+
 use bellwether_simulation::search::{Set, minimise, run_caught, run_set};
 use bellwether_simulation::{
     Cluster, Event, Fault, Request, Run, RunResult, Scenario, StorageKind, Timed, run,
@@ -42,7 +44,12 @@ fn regression_seeds_pass() {
 #[test]
 fn results_do_not_depend_on_the_thread_count() {
     let set = |threads| Set { first: 1, count: 8, threads, seconds_max: None, stop: false };
-    let (one, two) = (run_set(&set(1)), run_set(&set(2)));
+    let reported = AtomicU64::new(0);
+    let one = run_set(&set(1), |_| {});
+    let two = run_set(&set(2), |finished| {
+        reported.fetch_max(finished, Ordering::Relaxed);
+    });
+    assert_eq!(reported.into_inner(), 8);
     assert_eq!((one.trace_hash, one.events, one.seeds), (two.trace_hash, two.events, two.seeds));
     assert_eq!(one.coverage, two.coverage);
 }

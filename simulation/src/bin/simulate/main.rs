@@ -17,6 +17,7 @@ use serde_json::json;
 
 /// A run of at least this many seeds fails unless it reaches every expected case of the coverage table.
 const STANDARD_SET: u64 = 1_000;
+const PROGRESS_SEEDS: u64 = 500;
 
 const HELP: &str = "\
 Deterministic fault simulation of the real decision code.
@@ -213,7 +214,11 @@ fn describe(seed: u64, result: &Run) -> serde_json::Value {
 }
 
 fn many(options: &Options) -> Result<bool> {
-    let report = run_set(&options.set);
+    let report = run_set(&options.set, |finished| {
+        if finished.is_multiple_of(PROGRESS_SEEDS) {
+            eprintln!("the simulator has run {finished} seeds");
+        }
+    });
     let holes = if report.seeds >= STANDARD_SET { report.coverage.holes() } else { Vec::new() };
     let held = report.failures.is_empty() && holes.is_empty();
     if options.json {
@@ -280,6 +285,7 @@ fn summary(report: &Report, holes: &[String]) -> serde_json::Value {
 
 /// Prints the minimal events that reproduce the failure, and the cluster's reaction to them.
 fn explain(seed: u64) {
+    eprintln!("minimising seed {seed}, which can take minutes");
     let small = minimise(&Scenario::random(seed));
     let result = run_caught(&small);
     println!("\nseed {seed}, minimised to the events needed to fail:");
