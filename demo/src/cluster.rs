@@ -89,6 +89,7 @@ impl Cluster {
             environment: environment(failpoints.as_ref()),
             in_process: options.in_process,
             memory_mib: options.memory_mib,
+            status_interval_ms: options.status_interval_ms,
             controller_toml: controller_toml(options),
             agent_toml: options
                 .agent

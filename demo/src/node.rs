@@ -29,6 +29,7 @@ pub struct Setting {
     /// See [`crate::Options::in_process`].
     pub in_process: Option<RunController>,
     pub memory_mib: u64,
+    pub status_interval_ms: u64,
     pub controller_toml: String,
     /// Additional lines for `agent.toml`.
     pub agent_toml: String,
@@ -184,11 +185,12 @@ impl Node {
         let path = self.agent_toml();
         let mut text = format!(
             "vmm = {:?}\nruntime_dir = {:?}\nboot_id_path = {:?}\nmemory_mib = {}\n\
-             vcpu_overcommit = 64\nstatus_interval_ms = 50\n",
+             vcpu_overcommit = 64\nstatus_interval_ms = {}\n",
             self.setting.binaries.node()?.vmm,
             self.runtime_dir(),
             self.dir.join("boot_id"),
             self.setting.memory_mib,
+            self.setting.status_interval_ms,
         );
         text.push_str(&self.setting.agent_toml);
         std::fs::write(&path, text).with_context(|| format!("write {}", path.display()))

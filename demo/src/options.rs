@@ -28,6 +28,8 @@ pub struct Options {
     pub in_process: Option<RunController>,
     /// The memory available to VMs on each node. It is fixed, so that tests do not depend on the machine.
     pub memory_mib: u64,
+    /// How often an agent polls each VMM. The default shows changes quickly, but costs too much with many VMs.
+    pub status_interval_ms: u64,
     pub storage: StorageKind,
     /// Lets tests pause and kill processes at failpoints. It needs a debug build.
     pub failpoints: bool,
@@ -66,6 +68,7 @@ impl Default for Options {
             agents: true,
             in_process: None,
             memory_mib: 2048,
+            status_interval_ms: 50,
             storage: StorageKind::Directory,
             failpoints: false,
             wall_clocks: false,

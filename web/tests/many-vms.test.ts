@@ -27,7 +27,9 @@ const TOTAL = 1000;
 const RUNNING = ['db-1', 'db-2'];
 const STOPPED = Array.from({ length: TOTAL - RUNNING.length }, (_, index) => `web-${index + 1}`);
 const CREATED_AT_ONCE = 4;
-const TAGGING_MS_MAX = 240_000;
+/** Tagging all VMs may take this long, or this many times as long as creating them did, on a slow machine. */
+const TAGGING_MS = 240_000;
+const TAGGING_PER_CREATION_MAX = 3;
 /** A view or a dialog that is larger shows all VMs where it should page or count them. */
 const ELEMENTS_MAX = 6000;
 const CHARACTERS_MAX = 25_000;
@@ -37,6 +39,7 @@ const browser = await launch();
 const page = await logIn(browser, 1);
 after(() => browser.close());
 afterEach(() => assert.deepEqual(problems.splice(0), []));
+let creationMs = 0;
 
 async function create(name: string): Promise<void> {
   await rest(page, 'POST', '/provision', {
@@ -113,7 +116,9 @@ step('1,000 VMs are created, each with a disk, a tag, a pool and a backup policy
   const work = async () => {
     for (let name; (name = waiting.pop());) await create(name);
   };
+  const begun = performance.now();
   await Promise.all(Array.from({ length: CREATED_AT_ONCE }, work));
+  creationMs = performance.now() - begun;
   const boot = EMULATED_BOOT ? ['--kernel', EMULATED_BOOT.kernel, '--cmdline', EMULATED_BOOT.cmdline] : [];
   for (const name of RUNNING) {
     await bell('vm', 'create', name, '--image', setting('IMAGE'), '--memory', '64M', ...boot);
@@ -177,7 +182,8 @@ step('all VMs are tagged within the rate limit', async () => {
   await button(page, 'Tag…').click();
   await field(page, 'Add tags').fill('audited');
   await submit(page, 'Save');
-  await toast(page, 'Tag: done for 1,000 VMs').waitFor({ timeout: TAGGING_MS_MAX });
+  const timeout = Math.max(TAGGING_MS, TAGGING_PER_CREATION_MAX * creationMs);
+  await toast(page, 'Tag: done for 1,000 VMs').waitFor({ timeout });
   assert.equal((await rest<{ total: number }>(page, 'GET', '/vms?tags=audited&page_size=1')).total, TOTAL);
 });
 

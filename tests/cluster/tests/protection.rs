@@ -115,7 +115,9 @@ async fn a_vm_is_ready_exactly_if_it_would_fail_over() -> Result<()> {
 
 #[tokio::test]
 async fn readiness_change_shows_within_a_minute_with_a_hundred_vms() -> Result<()> {
-    let cluster = Cluster::start(Options { memory_mib: 16_384, ..Options::patient(3) }).await?;
+    // The product's default interval. That of the other tests would keep two slow processors busy with polls.
+    let options = Options { memory_mib: 16_384, status_interval_ms: 250, ..Options::patient(3) };
+    let cluster = Cluster::start(options).await?;
     let kernel = |number: usize| cluster.root().join(format!("kernel-{number}"));
     for number in 0..100 {
         std::fs::copy(&cluster.binaries().guest, kernel(number))?;

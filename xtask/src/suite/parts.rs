@@ -45,6 +45,7 @@ const PARTS: &[Part] = &[
     Part("slow-crates", Here, Tests(Scope::SlowCrates)),
     Part("slow-migrations", Here, Tests(Scope::SlowMigrations)),
     Part("slow-protection", Here, Tests(Scope::SlowProtection)),
+    Part("slow-scale", Here, Tests(Scope::SlowScale)),
     Part("slow-clusters", Here, Tests(Scope::SlowClusters)),
     Part("servers", Here, Tests(Scope::Servers)),
     Part("managed-ceph", Here, Tests(Scope::OtherCeph)),

@@ -78,6 +78,8 @@ const SLOW_TESTS: &str = "\
 const CLUSTER_TESTS: &str = "package(bellwether-cluster-tests) & kind(test)";
 const MIGRATION_TESTS: &str = "test(/^(cancel|change_places|migration_faults|pre_copy|torture)::/)";
 const PROTECTION_TESTS: &str = "test(/^(backup|dr)(_[a-z]+)?::/)";
+/// `xtask/nextest.toml` runs each of these alone.
+const SCALE_TESTS: &str = "test(/^flood::|_with_a_hundred_vms$|_with_1000_vms$/)";
 const MANAGED_CEPH: &str = "test(managed_ceph::with_servers_)";
 const CEPH_FAULTS: &str = "test(managed_ceph::with_servers_three_hosts)";
 const CEPH_DISKS: &str = "test(managed_ceph::with_servers_two_hosts)";
@@ -94,6 +96,7 @@ pub enum Scope {
     SlowCrates,
     SlowMigrations,
     SlowProtection,
+    SlowScale,
     SlowClusters,
     Servers,
     CephFaults,
@@ -111,9 +114,10 @@ impl Scope {
             Self::SlowCrates => format!("{slow} - {clusters}"),
             Self::SlowMigrations => format!("{slow} & {clusters} & {MIGRATION_TESTS}"),
             Self::SlowProtection => format!("{slow} & {clusters} & {PROTECTION_TESTS}"),
-            Self::SlowClusters => {
-                format!("({slow} & {clusters}) - ({MIGRATION_TESTS} | {PROTECTION_TESTS})")
-            }
+            Self::SlowScale => format!("{slow} & {clusters} & {SCALE_TESTS}"),
+            Self::SlowClusters => format!(
+                "({slow} & {clusters}) - ({MIGRATION_TESTS} | {PROTECTION_TESTS} | {SCALE_TESTS})"
+            ),
             Self::Servers => return format!("test({WITH_SERVERS}) - {MANAGED_CEPH}"),
             Self::CephFaults => return CEPH_FAULTS.into(),
             Self::CephDisks => return CEPH_DISKS.into(),
@@ -130,6 +134,7 @@ impl Scope {
             Self::SlowCrates => "the crates' slow tests",
             Self::SlowMigrations => "the slow cluster tests of migration",
             Self::SlowProtection => "the slow cluster tests of backups and of two sites",
+            Self::SlowScale => "the cluster tests with many VMs or requests",
             Self::SlowClusters => "the other slow cluster tests",
             Self::Servers => "the tests against real servers",
             Self::CephFaults => "the faults of hosts with managed Ceph",
@@ -140,7 +145,7 @@ impl Scope {
 
     /// Whether this scope includes a browser test.
     pub fn needs_browser(self) -> bool {
-        matches!(self, Self::Standard | Self::Clusters | Self::SlowClusters)
+        matches!(self, Self::Standard | Self::Clusters | Self::SlowScale)
     }
 }
 
