@@ -116,7 +116,7 @@ mod tests {
             ("demos".to_owned(), pass("b", Platform::Kvm)),
             ("slow-crates".to_owned(), pass("c", Platform::Kvm)),
         ]);
-        let expected = "and the demos | 2 of 5 | KVM, emulation | `aaaaaaaa`, `bbbbbbbb` |\n";
+        let expected = "and the demos | 2 of 6 | KVM, emulation | `aaaaaaaa`, `bbbbbbbb` |\n";
         assert!(page(&passes).contains(expected), "{}", page(&passes));
     }
 
