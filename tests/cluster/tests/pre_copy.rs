@@ -113,9 +113,13 @@ async fn pre_copy_setting_selects_give_up_finish_slow_down_or_never() -> Result<
     })
     .await?;
     // The VMM's own tests cover how far a guest is slowed down. Here the guest stops dirtying memory, so that the
-    // migration ends soon.
-    ask_guest(&cluster, &watch, "rate dirty_mib_s=0", SOON, |line| *line == Line::Rate).await?;
-    cluster.admin().task_done(task, SOON).await?;
+    // migration ends soon. If it has converged already, the source is sealed and the guest never gets the command.
+    let admin = cluster.admin();
+    let calm = ask_guest(&cluster, &watch, "rate dirty_mib_s=0", SOON, |line| *line == Line::Rate);
+    tokio::select! {
+        Ok(_) = calm => admin.task_done(task, SOON).await?,
+        done = admin.task_done(task, SOON) => done?,
+    };
 
     cluster.bell().text(&["vm", "set", VM, "--pre-copy", "never"]).await?;
     let task = cluster.migrate(VM, to).await?;
